@@ -1391,24 +1391,27 @@ func (x *ReplicaInfo) GetWorker() uint32 {
 }
 
 type PartitionDescription struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	Partition        uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	Leader           *Leader                `protobuf:"bytes,2,opt,name=leader,proto3,oneof" json:"leader,omitempty"`
-	Replicas         []*ReplicaInfo         `protobuf:"bytes,3,rep,name=replicas,proto3" json:"replicas,omitempty"`
-	EarliestOffset   uint64                 `protobuf:"varint,4,opt,name=earliest_offset,json=earliestOffset,proto3" json:"earliest_offset,omitempty"`
-	LatestOffset     uint64                 `protobuf:"varint,5,opt,name=latest_offset,json=latestOffset,proto3" json:"latest_offset,omitempty"`
-	RecordCount      uint64                 `protobuf:"varint,6,opt,name=record_count,json=recordCount,proto3" json:"record_count,omitempty"`
-	StoredBytes      uint64                 `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
-	CommitIndex      uint64                 `protobuf:"varint,8,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
-	AppliedIndex     uint64                 `protobuf:"varint,9,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
-	ProducerCount    uint32                 `protobuf:"varint,10,opt,name=producer_count,json=producerCount,proto3" json:"producer_count,omitempty"`
-	DedupCount       uint32                 `protobuf:"varint,11,opt,name=dedup_count,json=dedupCount,proto3" json:"dedup_count,omitempty"`
-	DedupSpanMs      int64                  `protobuf:"varint,12,opt,name=dedup_span_ms,json=dedupSpanMs,proto3" json:"dedup_span_ms,omitempty"`
-	LastAppendTimeMs int64                  `protobuf:"varint,13,opt,name=last_append_time_ms,json=lastAppendTimeMs,proto3" json:"last_append_time_ms,omitempty"`
-	Error            *Error                 `protobuf:"bytes,14,opt,name=error,proto3,oneof" json:"error,omitempty"`
-	RecoveredAtMs    *int64                 `protobuf:"varint,15,opt,name=recovered_at_ms,json=recoveredAtMs,proto3,oneof" json:"recovered_at_ms,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state                protoimpl.MessageState  `protogen:"open.v1"`
+	Partition            uint32                  `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Leader               *Leader                 `protobuf:"bytes,2,opt,name=leader,proto3,oneof" json:"leader,omitempty"`
+	Replicas             []*ReplicaInfo          `protobuf:"bytes,3,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	EarliestOffset       uint64                  `protobuf:"varint,4,opt,name=earliest_offset,json=earliestOffset,proto3" json:"earliest_offset,omitempty"`
+	LatestOffset         uint64                  `protobuf:"varint,5,opt,name=latest_offset,json=latestOffset,proto3" json:"latest_offset,omitempty"`
+	RecordCount          uint64                  `protobuf:"varint,6,opt,name=record_count,json=recordCount,proto3" json:"record_count,omitempty"`
+	StoredBytes          uint64                  `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
+	CommitIndex          uint64                  `protobuf:"varint,8,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
+	AppliedIndex         uint64                  `protobuf:"varint,9,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
+	ProducerCount        uint32                  `protobuf:"varint,10,opt,name=producer_count,json=producerCount,proto3" json:"producer_count,omitempty"`
+	DedupCount           uint32                  `protobuf:"varint,11,opt,name=dedup_count,json=dedupCount,proto3" json:"dedup_count,omitempty"`
+	DedupSpanMs          int64                   `protobuf:"varint,12,opt,name=dedup_span_ms,json=dedupSpanMs,proto3" json:"dedup_span_ms,omitempty"`
+	LastAppendTimeMs     int64                   `protobuf:"varint,13,opt,name=last_append_time_ms,json=lastAppendTimeMs,proto3" json:"last_append_time_ms,omitempty"`
+	Error                *Error                  `protobuf:"bytes,14,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	RecoveredAtMs        *int64                  `protobuf:"varint,15,opt,name=recovered_at_ms,json=recoveredAtMs,proto3,oneof" json:"recovered_at_ms,omitempty"`
+	StableOffset         *uint64                 `protobuf:"varint,16,opt,name=stable_offset,json=stableOffset,proto3,oneof" json:"stable_offset,omitempty"`
+	OpenTransactionCount uint32                  `protobuf:"varint,17,opt,name=open_transaction_count,json=openTransactionCount,proto3" json:"open_transaction_count,omitempty"`
+	OpenTransactions     []*PartitionTransaction `protobuf:"bytes,18,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *PartitionDescription) Reset() {
@@ -1546,6 +1549,87 @@ func (x *PartitionDescription) GetRecoveredAtMs() int64 {
 	return 0
 }
 
+func (x *PartitionDescription) GetStableOffset() uint64 {
+	if x != nil && x.StableOffset != nil {
+		return *x.StableOffset
+	}
+	return 0
+}
+
+func (x *PartitionDescription) GetOpenTransactionCount() uint32 {
+	if x != nil {
+		return x.OpenTransactionCount
+	}
+	return 0
+}
+
+func (x *PartitionDescription) GetOpenTransactions() []*PartitionTransaction {
+	if x != nil {
+		return x.OpenTransactions
+	}
+	return nil
+}
+
+type PartitionTransaction struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	TransactionId string                 `protobuf:"bytes,1,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
+	FirstOffset   *uint64                `protobuf:"varint,2,opt,name=first_offset,json=firstOffset,proto3,oneof" json:"first_offset,omitempty"`
+	AgeMs         int64                  `protobuf:"varint,3,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PartitionTransaction) Reset() {
+	*x = PartitionTransaction{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PartitionTransaction) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PartitionTransaction) ProtoMessage() {}
+
+func (x *PartitionTransaction) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PartitionTransaction.ProtoReflect.Descriptor instead.
+func (*PartitionTransaction) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *PartitionTransaction) GetTransactionId() string {
+	if x != nil {
+		return x.TransactionId
+	}
+	return ""
+}
+
+func (x *PartitionTransaction) GetFirstOffset() uint64 {
+	if x != nil && x.FirstOffset != nil {
+		return *x.FirstOffset
+	}
+	return 0
+}
+
+func (x *PartitionTransaction) GetAgeMs() int64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
 type DescribeTopicResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Topic         *TopicInfo              `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -1557,7 +1641,7 @@ type DescribeTopicResponse struct {
 
 func (x *DescribeTopicResponse) Reset() {
 	*x = DescribeTopicResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[11]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1569,7 +1653,7 @@ func (x *DescribeTopicResponse) String() string {
 func (*DescribeTopicResponse) ProtoMessage() {}
 
 func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[11]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1582,7 +1666,7 @@ func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTopicResponse.ProtoReflect.Descriptor instead.
 func (*DescribeTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DescribeTopicResponse) GetTopic() *TopicInfo {
@@ -1618,7 +1702,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[12]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +1714,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[12]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +1727,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListTopicsRequest) GetNamespace() string {
@@ -1684,7 +1768,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[13]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1696,7 +1780,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[13]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1709,7 +1793,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*TopicInfo {
@@ -1754,7 +1838,7 @@ type SubscriptionConfig struct {
 
 func (x *SubscriptionConfig) Reset() {
 	*x = SubscriptionConfig{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[14]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1766,7 +1850,7 @@ func (x *SubscriptionConfig) String() string {
 func (*SubscriptionConfig) ProtoMessage() {}
 
 func (x *SubscriptionConfig) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[14]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1779,7 +1863,7 @@ func (x *SubscriptionConfig) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionConfig.ProtoReflect.Descriptor instead.
 func (*SubscriptionConfig) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SubscriptionConfig) GetKind() SubscriptionKind {
@@ -1936,7 +2020,7 @@ type SubscriptionInfo struct {
 
 func (x *SubscriptionInfo) Reset() {
 	*x = SubscriptionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[15]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1948,7 +2032,7 @@ func (x *SubscriptionInfo) String() string {
 func (*SubscriptionInfo) ProtoMessage() {}
 
 func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[15]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1961,7 +2045,7 @@ func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionInfo.ProtoReflect.Descriptor instead.
 func (*SubscriptionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SubscriptionInfo) GetName() string {
@@ -2018,7 +2102,7 @@ type CreateSubscriptionRequest struct {
 
 func (x *CreateSubscriptionRequest) Reset() {
 	*x = CreateSubscriptionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[16]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2030,7 +2114,7 @@ func (x *CreateSubscriptionRequest) String() string {
 func (*CreateSubscriptionRequest) ProtoMessage() {}
 
 func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[16]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2043,7 +2127,7 @@ func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*CreateSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateSubscriptionRequest) GetTopic() string {
@@ -2084,7 +2168,7 @@ type CreateSubscriptionResponse struct {
 
 func (x *CreateSubscriptionResponse) Reset() {
 	*x = CreateSubscriptionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[17]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2096,7 +2180,7 @@ func (x *CreateSubscriptionResponse) String() string {
 func (*CreateSubscriptionResponse) ProtoMessage() {}
 
 func (x *CreateSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[17]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2109,7 +2193,7 @@ func (x *CreateSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*CreateSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateSubscriptionResponse) GetSubscription() *SubscriptionInfo {
@@ -2139,7 +2223,7 @@ type AlterSubscriptionRequest struct {
 
 func (x *AlterSubscriptionRequest) Reset() {
 	*x = AlterSubscriptionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[18]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2151,7 +2235,7 @@ func (x *AlterSubscriptionRequest) String() string {
 func (*AlterSubscriptionRequest) ProtoMessage() {}
 
 func (x *AlterSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[18]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2164,7 +2248,7 @@ func (x *AlterSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*AlterSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AlterSubscriptionRequest) GetTopic() string {
@@ -2211,7 +2295,7 @@ type AlterSubscriptionResponse struct {
 
 func (x *AlterSubscriptionResponse) Reset() {
 	*x = AlterSubscriptionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[19]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +2307,7 @@ func (x *AlterSubscriptionResponse) String() string {
 func (*AlterSubscriptionResponse) ProtoMessage() {}
 
 func (x *AlterSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[19]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +2320,7 @@ func (x *AlterSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*AlterSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *AlterSubscriptionResponse) GetSubscription() *SubscriptionInfo {
@@ -2257,7 +2341,7 @@ type DeleteSubscriptionRequest struct {
 
 func (x *DeleteSubscriptionRequest) Reset() {
 	*x = DeleteSubscriptionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[20]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2269,7 +2353,7 @@ func (x *DeleteSubscriptionRequest) String() string {
 func (*DeleteSubscriptionRequest) ProtoMessage() {}
 
 func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[20]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2282,7 +2366,7 @@ func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteSubscriptionRequest) GetTopic() string {
@@ -2315,7 +2399,7 @@ type DeleteSubscriptionResponse struct {
 
 func (x *DeleteSubscriptionResponse) Reset() {
 	*x = DeleteSubscriptionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[21]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2327,7 +2411,7 @@ func (x *DeleteSubscriptionResponse) String() string {
 func (*DeleteSubscriptionResponse) ProtoMessage() {}
 
 func (x *DeleteSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[21]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2340,7 +2424,7 @@ func (x *DeleteSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DeleteSubscriptionResponse) GetSubscriptionId() string {
@@ -2364,7 +2448,7 @@ type DescribeSubscriptionRequest struct {
 
 func (x *DescribeSubscriptionRequest) Reset() {
 	*x = DescribeSubscriptionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[22]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2376,7 +2460,7 @@ func (x *DescribeSubscriptionRequest) String() string {
 func (*DescribeSubscriptionRequest) ProtoMessage() {}
 
 func (x *DescribeSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[22]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2389,7 +2473,7 @@ func (x *DescribeSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*DescribeSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DescribeSubscriptionRequest) GetTopic() string {
@@ -2456,7 +2540,7 @@ type SubscriptionPartition struct {
 
 func (x *SubscriptionPartition) Reset() {
 	*x = SubscriptionPartition{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[23]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2468,7 +2552,7 @@ func (x *SubscriptionPartition) String() string {
 func (*SubscriptionPartition) ProtoMessage() {}
 
 func (x *SubscriptionPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[23]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2481,7 +2565,7 @@ func (x *SubscriptionPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionPartition.ProtoReflect.Descriptor instead.
 func (*SubscriptionPartition) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SubscriptionPartition) GetPartition() uint32 {
@@ -2592,7 +2676,7 @@ type DescribeSubscriptionResponse struct {
 
 func (x *DescribeSubscriptionResponse) Reset() {
 	*x = DescribeSubscriptionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[24]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2604,7 +2688,7 @@ func (x *DescribeSubscriptionResponse) String() string {
 func (*DescribeSubscriptionResponse) ProtoMessage() {}
 
 func (x *DescribeSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[24]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2617,7 +2701,7 @@ func (x *DescribeSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*DescribeSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DescribeSubscriptionResponse) GetSubscription() *SubscriptionInfo {
@@ -2645,7 +2729,7 @@ type ListSubscriptionsRequest struct {
 
 func (x *ListSubscriptionsRequest) Reset() {
 	*x = ListSubscriptionsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2741,7 @@ func (x *ListSubscriptionsRequest) String() string {
 func (*ListSubscriptionsRequest) ProtoMessage() {}
 
 func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2754,7 @@ func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListSubscriptionsRequest) GetTopic() string {
@@ -2704,7 +2788,7 @@ type ListSubscriptionsResponse struct {
 
 func (x *ListSubscriptionsResponse) Reset() {
 	*x = ListSubscriptionsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2716,7 +2800,7 @@ func (x *ListSubscriptionsResponse) String() string {
 func (*ListSubscriptionsResponse) ProtoMessage() {}
 
 func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2729,7 +2813,7 @@ func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListSubscriptionsResponse) GetSubscriptions() []*SubscriptionInfo {
@@ -2763,7 +2847,7 @@ type ConsumerGroupInfo struct {
 
 func (x *ConsumerGroupInfo) Reset() {
 	*x = ConsumerGroupInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2775,7 +2859,7 @@ func (x *ConsumerGroupInfo) String() string {
 func (*ConsumerGroupInfo) ProtoMessage() {}
 
 func (x *ConsumerGroupInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2788,7 +2872,7 @@ func (x *ConsumerGroupInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupInfo.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ConsumerGroupInfo) GetName() string {
@@ -2867,7 +2951,7 @@ type ConsumerGroupMember struct {
 
 func (x *ConsumerGroupMember) Reset() {
 	*x = ConsumerGroupMember{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +2963,7 @@ func (x *ConsumerGroupMember) String() string {
 func (*ConsumerGroupMember) ProtoMessage() {}
 
 func (x *ConsumerGroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +2976,7 @@ func (x *ConsumerGroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupMember.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupMember) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ConsumerGroupMember) GetMemberId() string {
@@ -2940,7 +3024,7 @@ type ConsumerGroupAssignment struct {
 
 func (x *ConsumerGroupAssignment) Reset() {
 	*x = ConsumerGroupAssignment{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2952,7 +3036,7 @@ func (x *ConsumerGroupAssignment) String() string {
 func (*ConsumerGroupAssignment) ProtoMessage() {}
 
 func (x *ConsumerGroupAssignment) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2965,7 +3049,7 @@ func (x *ConsumerGroupAssignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupAssignment.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupAssignment) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ConsumerGroupAssignment) GetTopic() string {
@@ -2993,7 +3077,7 @@ type ConsumerGroupTopic struct {
 
 func (x *ConsumerGroupTopic) Reset() {
 	*x = ConsumerGroupTopic{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3005,7 +3089,7 @@ func (x *ConsumerGroupTopic) String() string {
 func (*ConsumerGroupTopic) ProtoMessage() {}
 
 func (x *ConsumerGroupTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3018,7 +3102,7 @@ func (x *ConsumerGroupTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupTopic.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupTopic) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ConsumerGroupTopic) GetTopic() string {
@@ -3054,7 +3138,7 @@ type ListConsumerGroupsRequest struct {
 
 func (x *ListConsumerGroupsRequest) Reset() {
 	*x = ListConsumerGroupsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3066,7 +3150,7 @@ func (x *ListConsumerGroupsRequest) String() string {
 func (*ListConsumerGroupsRequest) ProtoMessage() {}
 
 func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3079,7 +3163,7 @@ func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListConsumerGroupsRequest) GetNameContains() string {
@@ -3120,7 +3204,7 @@ type ListConsumerGroupsResponse struct {
 
 func (x *ListConsumerGroupsResponse) Reset() {
 	*x = ListConsumerGroupsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3132,7 +3216,7 @@ func (x *ListConsumerGroupsResponse) String() string {
 func (*ListConsumerGroupsResponse) ProtoMessage() {}
 
 func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3145,7 +3229,7 @@ func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListConsumerGroupsResponse) GetGroups() []*ConsumerGroupInfo {
@@ -3171,7 +3255,7 @@ type DescribeConsumerGroupRequest struct {
 
 func (x *DescribeConsumerGroupRequest) Reset() {
 	*x = DescribeConsumerGroupRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3183,7 +3267,7 @@ func (x *DescribeConsumerGroupRequest) String() string {
 func (*DescribeConsumerGroupRequest) ProtoMessage() {}
 
 func (x *DescribeConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3196,7 +3280,7 @@ func (x *DescribeConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*DescribeConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DescribeConsumerGroupRequest) GetName() string {
@@ -3217,7 +3301,7 @@ type DescribeConsumerGroupResponse struct {
 
 func (x *DescribeConsumerGroupResponse) Reset() {
 	*x = DescribeConsumerGroupResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3229,7 +3313,7 @@ func (x *DescribeConsumerGroupResponse) String() string {
 func (*DescribeConsumerGroupResponse) ProtoMessage() {}
 
 func (x *DescribeConsumerGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3242,7 +3326,7 @@ func (x *DescribeConsumerGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeConsumerGroupResponse.ProtoReflect.Descriptor instead.
 func (*DescribeConsumerGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DescribeConsumerGroupResponse) GetGroup() *ConsumerGroupInfo {
@@ -3276,7 +3360,7 @@ type GetMetadataRequest struct {
 
 func (x *GetMetadataRequest) Reset() {
 	*x = GetMetadataRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3288,7 +3372,7 @@ func (x *GetMetadataRequest) String() string {
 func (*GetMetadataRequest) ProtoMessage() {}
 
 func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3301,7 +3385,7 @@ func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataRequest.ProtoReflect.Descriptor instead.
 func (*GetMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GetMetadataRequest) GetTopics() []string {
@@ -3329,7 +3413,7 @@ type NodeEndpoint struct {
 
 func (x *NodeEndpoint) Reset() {
 	*x = NodeEndpoint{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3341,7 +3425,7 @@ func (x *NodeEndpoint) String() string {
 func (*NodeEndpoint) ProtoMessage() {}
 
 func (x *NodeEndpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3354,7 +3438,7 @@ func (x *NodeEndpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeEndpoint.ProtoReflect.Descriptor instead.
 func (*NodeEndpoint) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *NodeEndpoint) GetNodeId() uint64 {
@@ -3389,7 +3473,7 @@ type PartitionMetadata struct {
 
 func (x *PartitionMetadata) Reset() {
 	*x = PartitionMetadata{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3401,7 +3485,7 @@ func (x *PartitionMetadata) String() string {
 func (*PartitionMetadata) ProtoMessage() {}
 
 func (x *PartitionMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3414,7 +3498,7 @@ func (x *PartitionMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionMetadata.ProtoReflect.Descriptor instead.
 func (*PartitionMetadata) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PartitionMetadata) GetPartition() uint32 {
@@ -3458,7 +3542,7 @@ type TopicMetadata struct {
 
 func (x *TopicMetadata) Reset() {
 	*x = TopicMetadata{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3470,7 +3554,7 @@ func (x *TopicMetadata) String() string {
 func (*TopicMetadata) ProtoMessage() {}
 
 func (x *TopicMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3483,7 +3567,7 @@ func (x *TopicMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicMetadata.ProtoReflect.Descriptor instead.
 func (*TopicMetadata) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TopicMetadata) GetName() string {
@@ -3582,7 +3666,7 @@ type GetMetadataResponse struct {
 
 func (x *GetMetadataResponse) Reset() {
 	*x = GetMetadataResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3594,7 +3678,7 @@ func (x *GetMetadataResponse) String() string {
 func (*GetMetadataResponse) ProtoMessage() {}
 
 func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3607,7 +3691,7 @@ func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataResponse.ProtoReflect.Descriptor instead.
 func (*GetMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetMetadataResponse) GetClusterId() string {
@@ -3639,16 +3723,17 @@ func (x *GetMetadataResponse) GetController() *Leader {
 }
 
 type OffsetQuery struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	Start         *StartPosition         `protobuf:"bytes,2,opt,name=start,proto3,oneof" json:"start,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Partition          uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Start              *StartPosition         `protobuf:"bytes,2,opt,name=start,proto3,oneof" json:"start,omitempty"`
+	IncludeUncommitted bool                   `protobuf:"varint,3,opt,name=include_uncommitted,json=includeUncommitted,proto3" json:"include_uncommitted,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *OffsetQuery) Reset() {
 	*x = OffsetQuery{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3660,7 +3745,7 @@ func (x *OffsetQuery) String() string {
 func (*OffsetQuery) ProtoMessage() {}
 
 func (x *OffsetQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3673,7 +3758,7 @@ func (x *OffsetQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetQuery.ProtoReflect.Descriptor instead.
 func (*OffsetQuery) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *OffsetQuery) GetPartition() uint32 {
@@ -3690,6 +3775,13 @@ func (x *OffsetQuery) GetStart() *StartPosition {
 	return nil
 }
 
+func (x *OffsetQuery) GetIncludeUncommitted() bool {
+	if x != nil {
+		return x.IncludeUncommitted
+	}
+	return false
+}
+
 type ListOffsetsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -3702,7 +3794,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3714,7 +3806,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3727,7 +3819,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -3771,7 +3863,7 @@ type OffsetResult struct {
 
 func (x *OffsetResult) Reset() {
 	*x = OffsetResult{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3783,7 +3875,7 @@ func (x *OffsetResult) String() string {
 func (*OffsetResult) ProtoMessage() {}
 
 func (x *OffsetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3796,7 +3888,7 @@ func (x *OffsetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetResult.ProtoReflect.Descriptor instead.
 func (*OffsetResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *OffsetResult) GetPartition() uint32 {
@@ -3843,7 +3935,7 @@ type ListOffsetsResponse struct {
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3855,7 +3947,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3868,7 +3960,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListOffsetsResponse) GetResults() []*OffsetResult {
@@ -3891,7 +3983,7 @@ type GetRecordRequest struct {
 
 func (x *GetRecordRequest) Reset() {
 	*x = GetRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3903,7 +3995,7 @@ func (x *GetRecordRequest) String() string {
 func (*GetRecordRequest) ProtoMessage() {}
 
 func (x *GetRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3916,7 +4008,7 @@ func (x *GetRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecordRequest.ProtoReflect.Descriptor instead.
 func (*GetRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetRecordRequest) GetTopic() string {
@@ -3968,7 +4060,7 @@ type GetRecordResponse struct {
 
 func (x *GetRecordResponse) Reset() {
 	*x = GetRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3980,7 +4072,7 @@ func (x *GetRecordResponse) String() string {
 func (*GetRecordResponse) ProtoMessage() {}
 
 func (x *GetRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3993,7 +4085,7 @@ func (x *GetRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecordResponse.ProtoReflect.Descriptor instead.
 func (*GetRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetRecordResponse) GetTopicId() string {
@@ -4048,7 +4140,7 @@ type PartitionOffset struct {
 
 func (x *PartitionOffset) Reset() {
 	*x = PartitionOffset{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4060,7 +4152,7 @@ func (x *PartitionOffset) String() string {
 func (*PartitionOffset) ProtoMessage() {}
 
 func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4073,7 +4165,7 @@ func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffset.ProtoReflect.Descriptor instead.
 func (*PartitionOffset) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PartitionOffset) GetPartition() uint32 {
@@ -4101,7 +4193,7 @@ type DeleteRecordsRequest struct {
 
 func (x *DeleteRecordsRequest) Reset() {
 	*x = DeleteRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4113,7 +4205,7 @@ func (x *DeleteRecordsRequest) String() string {
 func (*DeleteRecordsRequest) ProtoMessage() {}
 
 func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4126,7 +4218,7 @@ func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DeleteRecordsRequest) GetTopic() string {
@@ -4160,7 +4252,7 @@ type DeleteRecordsResponse struct {
 
 func (x *DeleteRecordsResponse) Reset() {
 	*x = DeleteRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4172,7 +4264,7 @@ func (x *DeleteRecordsResponse) String() string {
 func (*DeleteRecordsResponse) ProtoMessage() {}
 
 func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4185,7 +4277,7 @@ func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *DeleteRecordsResponse) GetEarliest() []*PartitionOffset {
@@ -4214,7 +4306,7 @@ type ListProducersRequest struct {
 
 func (x *ListProducersRequest) Reset() {
 	*x = ListProducersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4226,7 +4318,7 @@ func (x *ListProducersRequest) String() string {
 func (*ListProducersRequest) ProtoMessage() {}
 
 func (x *ListProducersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4239,7 +4331,7 @@ func (x *ListProducersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProducersRequest.ProtoReflect.Descriptor instead.
 func (*ListProducersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListProducersRequest) GetTopic() string {
@@ -4271,21 +4363,23 @@ func (x *ListProducersRequest) GetPageToken() string {
 }
 
 type ProducerInfo struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	ProducerId    uint64                 `protobuf:"varint,2,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
-	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
-	Epoch         uint32                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	LastSequence  *uint64                `protobuf:"varint,5,opt,name=last_sequence,json=lastSequence,proto3,oneof" json:"last_sequence,omitempty"`
-	LastOffset    *uint64                `protobuf:"varint,6,opt,name=last_offset,json=lastOffset,proto3,oneof" json:"last_offset,omitempty"`
-	IdleMs        int64                  `protobuf:"varint,7,opt,name=idle_ms,json=idleMs,proto3" json:"idle_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state                  protoimpl.MessageState `protogen:"open.v1"`
+	Partition              uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	ProducerId             uint64                 `protobuf:"varint,2,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	Name                   string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	Epoch                  uint32                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	LastSequence           *uint64                `protobuf:"varint,5,opt,name=last_sequence,json=lastSequence,proto3,oneof" json:"last_sequence,omitempty"`
+	LastOffset             *uint64                `protobuf:"varint,6,opt,name=last_offset,json=lastOffset,proto3,oneof" json:"last_offset,omitempty"`
+	IdleMs                 int64                  `protobuf:"varint,7,opt,name=idle_ms,json=idleMs,proto3" json:"idle_ms,omitempty"`
+	TransactionId          string                 `protobuf:"bytes,8,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
+	TransactionFirstOffset *uint64                `protobuf:"varint,9,opt,name=transaction_first_offset,json=transactionFirstOffset,proto3,oneof" json:"transaction_first_offset,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *ProducerInfo) Reset() {
 	*x = ProducerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4297,7 +4391,7 @@ func (x *ProducerInfo) String() string {
 func (*ProducerInfo) ProtoMessage() {}
 
 func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4310,7 +4404,7 @@ func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducerInfo.ProtoReflect.Descriptor instead.
 func (*ProducerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ProducerInfo) GetPartition() uint32 {
@@ -4362,6 +4456,20 @@ func (x *ProducerInfo) GetIdleMs() int64 {
 	return 0
 }
 
+func (x *ProducerInfo) GetTransactionId() string {
+	if x != nil {
+		return x.TransactionId
+	}
+	return ""
+}
+
+func (x *ProducerInfo) GetTransactionFirstOffset() uint64 {
+	if x != nil && x.TransactionFirstOffset != nil {
+		return *x.TransactionFirstOffset
+	}
+	return 0
+}
+
 type ListProducersResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Producers     []*ProducerInfo        `protobuf:"bytes,1,rep,name=producers,proto3" json:"producers,omitempty"`
@@ -4372,7 +4480,7 @@ type ListProducersResponse struct {
 
 func (x *ListProducersResponse) Reset() {
 	*x = ListProducersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4384,7 +4492,7 @@ func (x *ListProducersResponse) String() string {
 func (*ListProducersResponse) ProtoMessage() {}
 
 func (x *ListProducersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4397,7 +4505,7 @@ func (x *ListProducersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProducersResponse.ProtoReflect.Descriptor instead.
 func (*ListProducersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ListProducersResponse) GetProducers() []*ProducerInfo {
@@ -4429,7 +4537,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4441,7 +4549,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4454,7 +4562,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ListLeasesRequest) GetTopic() string {
@@ -4519,7 +4627,7 @@ type LeaseInfo struct {
 
 func (x *LeaseInfo) Reset() {
 	*x = LeaseInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4531,7 +4639,7 @@ func (x *LeaseInfo) String() string {
 func (*LeaseInfo) ProtoMessage() {}
 
 func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4544,7 +4652,7 @@ func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseInfo.ProtoReflect.Descriptor instead.
 func (*LeaseInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LeaseInfo) GetPartition() uint32 {
@@ -4592,7 +4700,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4604,7 +4712,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4617,7 +4725,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*LeaseInfo {
@@ -4644,7 +4752,7 @@ type LeaseToRelease struct {
 
 func (x *LeaseToRelease) Reset() {
 	*x = LeaseToRelease{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4656,7 +4764,7 @@ func (x *LeaseToRelease) String() string {
 func (*LeaseToRelease) ProtoMessage() {}
 
 func (x *LeaseToRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4669,7 +4777,7 @@ func (x *LeaseToRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseToRelease.ProtoReflect.Descriptor instead.
 func (*LeaseToRelease) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *LeaseToRelease) GetPartition() uint32 {
@@ -4699,7 +4807,7 @@ type ReleaseLeasesRequest struct {
 
 func (x *ReleaseLeasesRequest) Reset() {
 	*x = ReleaseLeasesRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4711,7 +4819,7 @@ func (x *ReleaseLeasesRequest) String() string {
 func (*ReleaseLeasesRequest) ProtoMessage() {}
 
 func (x *ReleaseLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4724,7 +4832,7 @@ func (x *ReleaseLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ReleaseLeasesRequest) GetTopic() string {
@@ -4771,7 +4879,7 @@ type ReleaseLeasesResponse struct {
 
 func (x *ReleaseLeasesResponse) Reset() {
 	*x = ReleaseLeasesResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4783,7 +4891,7 @@ func (x *ReleaseLeasesResponse) String() string {
 func (*ReleaseLeasesResponse) ProtoMessage() {}
 
 func (x *ReleaseLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4796,7 +4904,7 @@ func (x *ReleaseLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ReleaseLeasesResponse) GetReleasedRecords() uint64 {
@@ -4819,7 +4927,7 @@ type ListSessionsRequest struct {
 
 func (x *ListSessionsRequest) Reset() {
 	*x = ListSessionsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4831,7 +4939,7 @@ func (x *ListSessionsRequest) String() string {
 func (*ListSessionsRequest) ProtoMessage() {}
 
 func (x *ListSessionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4844,7 +4952,7 @@ func (x *ListSessionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSessionsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListSessionsRequest) GetTopic() string {
@@ -4897,7 +5005,7 @@ type SessionInfo struct {
 
 func (x *SessionInfo) Reset() {
 	*x = SessionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4909,7 +5017,7 @@ func (x *SessionInfo) String() string {
 func (*SessionInfo) ProtoMessage() {}
 
 func (x *SessionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4922,7 +5030,7 @@ func (x *SessionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionInfo.ProtoReflect.Descriptor instead.
 func (*SessionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SessionInfo) GetSessionId() string {
@@ -4984,7 +5092,7 @@ type ListSessionsResponse struct {
 
 func (x *ListSessionsResponse) Reset() {
 	*x = ListSessionsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4996,7 +5104,7 @@ func (x *ListSessionsResponse) String() string {
 func (*ListSessionsResponse) ProtoMessage() {}
 
 func (x *ListSessionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5009,7 +5117,7 @@ func (x *ListSessionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSessionsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListSessionsResponse) GetSessions() []*SessionInfo {
@@ -5038,7 +5146,7 @@ type KickSessionRequest struct {
 
 func (x *KickSessionRequest) Reset() {
 	*x = KickSessionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5050,7 +5158,7 @@ func (x *KickSessionRequest) String() string {
 func (*KickSessionRequest) ProtoMessage() {}
 
 func (x *KickSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5063,7 +5171,7 @@ func (x *KickSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KickSessionRequest.ProtoReflect.Descriptor instead.
 func (*KickSessionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *KickSessionRequest) GetTopic() string {
@@ -5103,7 +5211,7 @@ type KickSessionResponse struct {
 
 func (x *KickSessionResponse) Reset() {
 	*x = KickSessionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5115,7 +5223,7 @@ func (x *KickSessionResponse) String() string {
 func (*KickSessionResponse) ProtoMessage() {}
 
 func (x *KickSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5128,7 +5236,7 @@ func (x *KickSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KickSessionResponse.ProtoReflect.Descriptor instead.
 func (*KickSessionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *KickSessionResponse) GetReleasedRecords() uint64 {
@@ -5148,7 +5256,7 @@ type SeekPartition struct {
 
 func (x *SeekPartition) Reset() {
 	*x = SeekPartition{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5160,7 +5268,7 @@ func (x *SeekPartition) String() string {
 func (*SeekPartition) ProtoMessage() {}
 
 func (x *SeekPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5173,7 +5281,7 @@ func (x *SeekPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekPartition.ProtoReflect.Descriptor instead.
 func (*SeekPartition) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *SeekPartition) GetPartition() uint32 {
@@ -5203,7 +5311,7 @@ type SeekRequest struct {
 
 func (x *SeekRequest) Reset() {
 	*x = SeekRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5215,7 +5323,7 @@ func (x *SeekRequest) String() string {
 func (*SeekRequest) ProtoMessage() {}
 
 func (x *SeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5228,7 +5336,7 @@ func (x *SeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekRequest.ProtoReflect.Descriptor instead.
 func (*SeekRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *SeekRequest) GetTopic() string {
@@ -5275,7 +5383,7 @@ type SeekResponse struct {
 
 func (x *SeekResponse) Reset() {
 	*x = SeekResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5287,7 +5395,7 @@ func (x *SeekResponse) String() string {
 func (*SeekResponse) ProtoMessage() {}
 
 func (x *SeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5300,7 +5408,7 @@ func (x *SeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekResponse.ProtoReflect.Descriptor instead.
 func (*SeekResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SeekResponse) GetPositions() []*PartitionPosition {
@@ -5323,7 +5431,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5335,7 +5443,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5348,7 +5456,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *PurgeRequest) GetTopic() string {
@@ -5395,7 +5503,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5407,7 +5515,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5420,7 +5528,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *PurgeResponse) GetPurgedRecords() uint64 {
@@ -5449,7 +5557,7 @@ type BrowseRecordsRequest struct {
 
 func (x *BrowseRecordsRequest) Reset() {
 	*x = BrowseRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5461,7 +5569,7 @@ func (x *BrowseRecordsRequest) String() string {
 func (*BrowseRecordsRequest) ProtoMessage() {}
 
 func (x *BrowseRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5474,7 +5582,7 @@ func (x *BrowseRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseRecordsRequest.ProtoReflect.Descriptor instead.
 func (*BrowseRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *BrowseRecordsRequest) GetTopic() string {
@@ -5572,7 +5680,7 @@ type BrowsedRecord struct {
 
 func (x *BrowsedRecord) Reset() {
 	*x = BrowsedRecord{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5584,7 +5692,7 @@ func (x *BrowsedRecord) String() string {
 func (*BrowsedRecord) ProtoMessage() {}
 
 func (x *BrowsedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5597,7 +5705,7 @@ func (x *BrowsedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowsedRecord.ProtoReflect.Descriptor instead.
 func (*BrowsedRecord) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *BrowsedRecord) GetPartition() uint32 {
@@ -5680,7 +5788,7 @@ type BrowseRecordsResponse struct {
 
 func (x *BrowseRecordsResponse) Reset() {
 	*x = BrowseRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5692,7 +5800,7 @@ func (x *BrowseRecordsResponse) String() string {
 func (*BrowseRecordsResponse) ProtoMessage() {}
 
 func (x *BrowseRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5705,7 +5813,7 @@ func (x *BrowseRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseRecordsResponse.ProtoReflect.Descriptor instead.
 func (*BrowseRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *BrowseRecordsResponse) GetRecords() []*BrowsedRecord {
@@ -5732,7 +5840,7 @@ type RecordToCancel struct {
 
 func (x *RecordToCancel) Reset() {
 	*x = RecordToCancel{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5744,7 +5852,7 @@ func (x *RecordToCancel) String() string {
 func (*RecordToCancel) ProtoMessage() {}
 
 func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5757,7 +5865,7 @@ func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordToCancel.ProtoReflect.Descriptor instead.
 func (*RecordToCancel) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *RecordToCancel) GetPartition() uint32 {
@@ -5787,7 +5895,7 @@ type CancelRecordsRequest struct {
 
 func (x *CancelRecordsRequest) Reset() {
 	*x = CancelRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5799,7 +5907,7 @@ func (x *CancelRecordsRequest) String() string {
 func (*CancelRecordsRequest) ProtoMessage() {}
 
 func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5812,7 +5920,7 @@ func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsRequest.ProtoReflect.Descriptor instead.
 func (*CancelRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CancelRecordsRequest) GetTopic() string {
@@ -5862,7 +5970,7 @@ type CancelResult struct {
 
 func (x *CancelResult) Reset() {
 	*x = CancelResult{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5874,7 +5982,7 @@ func (x *CancelResult) String() string {
 func (*CancelResult) ProtoMessage() {}
 
 func (x *CancelResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5887,7 +5995,7 @@ func (x *CancelResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResult.ProtoReflect.Descriptor instead.
 func (*CancelResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *CancelResult) GetPartition() uint32 {
@@ -5927,7 +6035,7 @@ type CancelRecordsResponse struct {
 
 func (x *CancelRecordsResponse) Reset() {
 	*x = CancelRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5939,7 +6047,7 @@ func (x *CancelRecordsResponse) String() string {
 func (*CancelRecordsResponse) ProtoMessage() {}
 
 func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5952,7 +6060,7 @@ func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsResponse.ProtoReflect.Descriptor instead.
 func (*CancelRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *CancelRecordsResponse) GetResults() []*CancelResult {
@@ -5985,7 +6093,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5997,7 +6105,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6010,7 +6118,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *RedriveRequest) GetDeadLetterTopic() string {
@@ -6129,7 +6237,7 @@ type RedriveSelection struct {
 
 func (x *RedriveSelection) Reset() {
 	*x = RedriveSelection{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6141,7 +6249,7 @@ func (x *RedriveSelection) String() string {
 func (*RedriveSelection) ProtoMessage() {}
 
 func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6154,7 +6262,7 @@ func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveSelection.ProtoReflect.Descriptor instead.
 func (*RedriveSelection) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *RedriveSelection) GetDeadLetterTopic() string {
@@ -6187,7 +6295,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6199,7 +6307,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6212,7 +6320,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *RedriveResponse) GetOperation() *Operation {
@@ -6230,7 +6338,7 @@ type GetClusterRequest struct {
 
 func (x *GetClusterRequest) Reset() {
 	*x = GetClusterRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6242,7 +6350,7 @@ func (x *GetClusterRequest) String() string {
 func (*GetClusterRequest) ProtoMessage() {}
 
 func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6255,7 +6363,7 @@ func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 type NodeInfo struct {
@@ -6289,7 +6397,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6301,7 +6409,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6314,7 +6422,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *NodeInfo) GetNodeId() uint64 {
@@ -6494,7 +6602,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6506,7 +6614,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6519,7 +6627,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -6589,7 +6697,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6601,7 +6709,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6614,7 +6722,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -6651,7 +6759,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6663,7 +6771,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6676,7 +6784,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -6735,7 +6843,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6747,7 +6855,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6760,7 +6868,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -6864,7 +6972,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6876,7 +6984,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6889,7 +6997,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -6915,7 +7023,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6927,7 +7035,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6940,7 +7048,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -6960,7 +7068,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6972,7 +7080,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6985,7 +7093,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -7011,7 +7119,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7023,7 +7131,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7036,7 +7144,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -7056,7 +7164,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7068,7 +7176,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7081,7 +7189,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -7107,7 +7215,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7119,7 +7227,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7132,7 +7240,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -7154,7 +7262,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7166,7 +7274,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7179,7 +7287,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -7219,7 +7327,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7231,7 +7339,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7244,7 +7352,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -7265,7 +7373,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7277,7 +7385,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7290,7 +7398,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -7323,7 +7431,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7335,7 +7443,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7348,7 +7456,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -7369,7 +7477,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7381,7 +7489,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7394,7 +7502,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -7427,7 +7535,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7439,7 +7547,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7452,7 +7560,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -7488,7 +7596,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7500,7 +7608,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7513,7 +7621,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -7653,7 +7761,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7665,7 +7773,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7678,7 +7786,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -7711,7 +7819,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7723,7 +7831,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7736,7 +7844,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -7755,7 +7863,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7767,7 +7875,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7780,7 +7888,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -7799,7 +7907,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7811,7 +7919,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7824,7 +7932,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -7846,7 +7954,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7858,7 +7966,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7871,7 +7979,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -7912,7 +8020,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7924,7 +8032,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7937,7 +8045,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -7968,7 +8076,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7980,7 +8088,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7993,7 +8101,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -8049,7 +8157,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8061,7 +8169,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8074,7 +8182,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -8113,7 +8221,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8125,7 +8233,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8138,7 +8246,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -8204,7 +8312,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8216,7 +8324,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8229,7 +8337,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -8286,7 +8394,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8298,7 +8406,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8311,7 +8419,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -8361,7 +8469,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8373,7 +8481,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8386,7 +8494,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -8493,7 +8601,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8505,7 +8613,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8518,7 +8626,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -8577,7 +8685,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8589,7 +8697,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8602,7 +8710,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -8708,7 +8816,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8720,7 +8828,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8733,7 +8841,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -8777,7 +8885,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8789,7 +8897,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8802,7 +8910,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -8851,7 +8959,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8863,7 +8971,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8876,7 +8984,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -8912,7 +9020,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8924,7 +9032,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8937,7 +9045,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -8978,7 +9086,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8990,7 +9098,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9003,7 +9111,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -9032,7 +9140,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9044,7 +9152,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9057,7 +9165,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -9100,7 +9208,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9112,7 +9220,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9125,7 +9233,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -9176,7 +9284,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9188,7 +9296,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9201,7 +9309,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -9298,7 +9406,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9310,7 +9418,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9323,7 +9431,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -9351,7 +9459,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9363,7 +9471,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9376,7 +9484,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -9421,7 +9529,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9433,7 +9541,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9446,7 +9554,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -9552,7 +9660,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9564,7 +9672,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9577,7 +9685,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -9618,7 +9726,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9630,7 +9738,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9643,7 +9751,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -9679,7 +9787,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9691,7 +9799,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9704,7 +9812,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -9809,7 +9917,7 @@ type SubscriptionStatistics struct {
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9821,7 +9929,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9834,7 +9942,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -9975,7 +10083,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9987,7 +10095,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10000,7 +10108,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -10095,7 +10203,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10107,7 +10215,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10120,7 +10228,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -10266,7 +10374,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"matchIndex\x12\x14\n" +
 	"\x05alive\x18\x05 \x01(\bR\x05alive\x12\x17\n" +
 	"\ain_sync\x18\x06 \x01(\bR\x06inSync\x12\x16\n" +
-	"\x06worker\x18\a \x01(\rR\x06worker\"\x95\x05\n" +
+	"\x06worker\x18\a \x01(\rR\x06worker\"\xd6\x06\n" +
 	"\x14PartitionDescription\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12/\n" +
 	"\x06leader\x18\x02 \x01(\v2\x12.quorumq.v1.LeaderH\x00R\x06leader\x88\x01\x01\x123\n" +
@@ -10284,10 +10392,19 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rdedup_span_ms\x18\f \x01(\x03R\vdedupSpanMs\x12-\n" +
 	"\x13last_append_time_ms\x18\r \x01(\x03R\x10lastAppendTimeMs\x12,\n" +
 	"\x05error\x18\x0e \x01(\v2\x11.quorumq.v1.ErrorH\x01R\x05error\x88\x01\x01\x12+\n" +
-	"\x0frecovered_at_ms\x18\x0f \x01(\x03H\x02R\rrecoveredAtMs\x88\x01\x01B\t\n" +
+	"\x0frecovered_at_ms\x18\x0f \x01(\x03H\x02R\rrecoveredAtMs\x88\x01\x01\x12(\n" +
+	"\rstable_offset\x18\x10 \x01(\x04H\x03R\fstableOffset\x88\x01\x01\x124\n" +
+	"\x16open_transaction_count\x18\x11 \x01(\rR\x14openTransactionCount\x12M\n" +
+	"\x11open_transactions\x18\x12 \x03(\v2 .quorumq.v1.PartitionTransactionR\x10openTransactionsB\t\n" +
 	"\a_leaderB\b\n" +
 	"\x06_errorB\x12\n" +
-	"\x10_recovered_at_ms\"\xac\x01\n" +
+	"\x10_recovered_at_msB\x10\n" +
+	"\x0e_stable_offset\"\x8d\x01\n" +
+	"\x14PartitionTransaction\x12%\n" +
+	"\x0etransaction_id\x18\x01 \x01(\tR\rtransactionId\x12&\n" +
+	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12\x15\n" +
+	"\x06age_ms\x18\x03 \x01(\x03R\x05ageMsB\x0f\n" +
+	"\r_first_offset\"\xac\x01\n" +
 	"\x15DescribeTopicResponse\x12+\n" +
 	"\x05topic\x18\x01 \x01(\v2\x15.quorumq.v1.TopicInfoR\x05topic\x12@\n" +
 	"\n" +
@@ -10517,10 +10634,11 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"controller\x18\x04 \x01(\v2\x12.quorumq.v1.LeaderH\x00R\n" +
 	"controller\x88\x01\x01B\r\n" +
-	"\v_controller\"k\n" +
+	"\v_controller\"\x9c\x01\n" +
 	"\vOffsetQuery\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x124\n" +
-	"\x05start\x18\x02 \x01(\v2\x19.quorumq.v1.StartPositionH\x00R\x05start\x88\x01\x01B\b\n" +
+	"\x05start\x18\x02 \x01(\v2\x19.quorumq.v1.StartPositionH\x00R\x05start\x88\x01\x01\x12/\n" +
+	"\x13include_uncommitted\x18\x03 \x01(\bR\x12includeUncommittedB\b\n" +
 	"\x06_start\"\xae\x01\n" +
 	"\x12ListOffsetsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
@@ -10571,7 +10689,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\x04 \x01(\tR\tpageTokenB\f\n" +
 	"\n" +
-	"_partition\"\x82\x02\n" +
+	"_partition\"\x85\x03\n" +
 	"\fProducerInfo\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vproducer_id\x18\x02 \x01(\x04R\n" +
@@ -10581,9 +10699,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rlast_sequence\x18\x05 \x01(\x04H\x00R\flastSequence\x88\x01\x01\x12$\n" +
 	"\vlast_offset\x18\x06 \x01(\x04H\x01R\n" +
 	"lastOffset\x88\x01\x01\x12\x17\n" +
-	"\aidle_ms\x18\a \x01(\x03R\x06idleMsB\x10\n" +
+	"\aidle_ms\x18\a \x01(\x03R\x06idleMs\x12%\n" +
+	"\x0etransaction_id\x18\b \x01(\tR\rtransactionId\x12=\n" +
+	"\x18transaction_first_offset\x18\t \x01(\x04H\x02R\x16transactionFirstOffset\x88\x01\x01B\x10\n" +
 	"\x0e_last_sequenceB\x0e\n" +
-	"\f_last_offset\"w\n" +
+	"\f_last_offsetB\x1b\n" +
+	"\x19_transaction_first_offset\"w\n" +
 	"\x15ListProducersResponse\x126\n" +
 	"\tproducers\x18\x01 \x03(\v2\x18.quorumq.v1.ProducerInfoR\tproducers\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9b\x02\n" +
@@ -11318,7 +11439,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 133)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 134)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(ReplicaRole)(0),                      // 1: quorumq.v1.ReplicaRole
@@ -11342,150 +11463,151 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*DescribeTopicRequest)(nil),          // 19: quorumq.v1.DescribeTopicRequest
 	(*ReplicaInfo)(nil),                   // 20: quorumq.v1.ReplicaInfo
 	(*PartitionDescription)(nil),          // 21: quorumq.v1.PartitionDescription
-	(*DescribeTopicResponse)(nil),         // 22: quorumq.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),             // 23: quorumq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),            // 24: quorumq.v1.ListTopicsResponse
-	(*SubscriptionConfig)(nil),            // 25: quorumq.v1.SubscriptionConfig
-	(*SubscriptionInfo)(nil),              // 26: quorumq.v1.SubscriptionInfo
-	(*CreateSubscriptionRequest)(nil),     // 27: quorumq.v1.CreateSubscriptionRequest
-	(*CreateSubscriptionResponse)(nil),    // 28: quorumq.v1.CreateSubscriptionResponse
-	(*AlterSubscriptionRequest)(nil),      // 29: quorumq.v1.AlterSubscriptionRequest
-	(*AlterSubscriptionResponse)(nil),     // 30: quorumq.v1.AlterSubscriptionResponse
-	(*DeleteSubscriptionRequest)(nil),     // 31: quorumq.v1.DeleteSubscriptionRequest
-	(*DeleteSubscriptionResponse)(nil),    // 32: quorumq.v1.DeleteSubscriptionResponse
-	(*DescribeSubscriptionRequest)(nil),   // 33: quorumq.v1.DescribeSubscriptionRequest
-	(*SubscriptionPartition)(nil),         // 34: quorumq.v1.SubscriptionPartition
-	(*DescribeSubscriptionResponse)(nil),  // 35: quorumq.v1.DescribeSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),      // 36: quorumq.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),     // 37: quorumq.v1.ListSubscriptionsResponse
-	(*ConsumerGroupInfo)(nil),             // 38: quorumq.v1.ConsumerGroupInfo
-	(*ConsumerGroupMember)(nil),           // 39: quorumq.v1.ConsumerGroupMember
-	(*ConsumerGroupAssignment)(nil),       // 40: quorumq.v1.ConsumerGroupAssignment
-	(*ConsumerGroupTopic)(nil),            // 41: quorumq.v1.ConsumerGroupTopic
-	(*ListConsumerGroupsRequest)(nil),     // 42: quorumq.v1.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),    // 43: quorumq.v1.ListConsumerGroupsResponse
-	(*DescribeConsumerGroupRequest)(nil),  // 44: quorumq.v1.DescribeConsumerGroupRequest
-	(*DescribeConsumerGroupResponse)(nil), // 45: quorumq.v1.DescribeConsumerGroupResponse
-	(*GetMetadataRequest)(nil),            // 46: quorumq.v1.GetMetadataRequest
-	(*NodeEndpoint)(nil),                  // 47: quorumq.v1.NodeEndpoint
-	(*PartitionMetadata)(nil),             // 48: quorumq.v1.PartitionMetadata
-	(*TopicMetadata)(nil),                 // 49: quorumq.v1.TopicMetadata
-	(*GetMetadataResponse)(nil),           // 50: quorumq.v1.GetMetadataResponse
-	(*OffsetQuery)(nil),                   // 51: quorumq.v1.OffsetQuery
-	(*ListOffsetsRequest)(nil),            // 52: quorumq.v1.ListOffsetsRequest
-	(*OffsetResult)(nil),                  // 53: quorumq.v1.OffsetResult
-	(*ListOffsetsResponse)(nil),           // 54: quorumq.v1.ListOffsetsResponse
-	(*GetRecordRequest)(nil),              // 55: quorumq.v1.GetRecordRequest
-	(*GetRecordResponse)(nil),             // 56: quorumq.v1.GetRecordResponse
-	(*PartitionOffset)(nil),               // 57: quorumq.v1.PartitionOffset
-	(*DeleteRecordsRequest)(nil),          // 58: quorumq.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),         // 59: quorumq.v1.DeleteRecordsResponse
-	(*ListProducersRequest)(nil),          // 60: quorumq.v1.ListProducersRequest
-	(*ProducerInfo)(nil),                  // 61: quorumq.v1.ProducerInfo
-	(*ListProducersResponse)(nil),         // 62: quorumq.v1.ListProducersResponse
-	(*ListLeasesRequest)(nil),             // 63: quorumq.v1.ListLeasesRequest
-	(*LeaseInfo)(nil),                     // 64: quorumq.v1.LeaseInfo
-	(*ListLeasesResponse)(nil),            // 65: quorumq.v1.ListLeasesResponse
-	(*LeaseToRelease)(nil),                // 66: quorumq.v1.LeaseToRelease
-	(*ReleaseLeasesRequest)(nil),          // 67: quorumq.v1.ReleaseLeasesRequest
-	(*ReleaseLeasesResponse)(nil),         // 68: quorumq.v1.ReleaseLeasesResponse
-	(*ListSessionsRequest)(nil),           // 69: quorumq.v1.ListSessionsRequest
-	(*SessionInfo)(nil),                   // 70: quorumq.v1.SessionInfo
-	(*ListSessionsResponse)(nil),          // 71: quorumq.v1.ListSessionsResponse
-	(*KickSessionRequest)(nil),            // 72: quorumq.v1.KickSessionRequest
-	(*KickSessionResponse)(nil),           // 73: quorumq.v1.KickSessionResponse
-	(*SeekPartition)(nil),                 // 74: quorumq.v1.SeekPartition
-	(*SeekRequest)(nil),                   // 75: quorumq.v1.SeekRequest
-	(*SeekResponse)(nil),                  // 76: quorumq.v1.SeekResponse
-	(*PurgeRequest)(nil),                  // 77: quorumq.v1.PurgeRequest
-	(*PurgeResponse)(nil),                 // 78: quorumq.v1.PurgeResponse
-	(*BrowseRecordsRequest)(nil),          // 79: quorumq.v1.BrowseRecordsRequest
-	(*BrowsedRecord)(nil),                 // 80: quorumq.v1.BrowsedRecord
-	(*BrowseRecordsResponse)(nil),         // 81: quorumq.v1.BrowseRecordsResponse
-	(*RecordToCancel)(nil),                // 82: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),          // 83: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                  // 84: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),         // 85: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),                // 86: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),              // 87: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),               // 88: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),             // 89: quorumq.v1.GetClusterRequest
-	(*NodeInfo)(nil),                      // 90: quorumq.v1.NodeInfo
-	(*WorkerInfo)(nil),                    // 91: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 92: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 93: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 94: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 95: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 96: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 97: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 98: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 99: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 100: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 101: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 102: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 103: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 104: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 105: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 106: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 107: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 108: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 109: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 110: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 111: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 112: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 113: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 114: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 115: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 116: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 117: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 118: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 119: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 120: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 121: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 122: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 123: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 124: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 125: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 126: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 127: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 128: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 129: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 130: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 131: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 132: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 133: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 134: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 135: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 136: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 137: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 138: quorumq.v1.GetStatisticsResponse
-	nil,                                   // 139: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 140: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 141: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 142: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 143: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 144: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 145: quorumq.v1.Leader
-	(*Error)(nil),                         // 146: quorumq.v1.Error
-	(*QueueConfig)(nil),                   // 147: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 148: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),               // 149: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 150: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 151: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 152: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 153: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 154: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 155: quorumq.v1.Feature
-	(Codec)(0),                            // 156: quorumq.v1.Codec
-	(*Limit)(nil),                         // 157: quorumq.v1.Limit
-	(*ListConnectionsRequest)(nil),        // 158: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 159: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 160: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 161: quorumq.v1.CloseConnectionRequest
-	(*ListConnectionsResponse)(nil),       // 162: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 163: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 164: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 165: quorumq.v1.CloseConnectionResponse
+	(*PartitionTransaction)(nil),          // 22: quorumq.v1.PartitionTransaction
+	(*DescribeTopicResponse)(nil),         // 23: quorumq.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),             // 24: quorumq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),            // 25: quorumq.v1.ListTopicsResponse
+	(*SubscriptionConfig)(nil),            // 26: quorumq.v1.SubscriptionConfig
+	(*SubscriptionInfo)(nil),              // 27: quorumq.v1.SubscriptionInfo
+	(*CreateSubscriptionRequest)(nil),     // 28: quorumq.v1.CreateSubscriptionRequest
+	(*CreateSubscriptionResponse)(nil),    // 29: quorumq.v1.CreateSubscriptionResponse
+	(*AlterSubscriptionRequest)(nil),      // 30: quorumq.v1.AlterSubscriptionRequest
+	(*AlterSubscriptionResponse)(nil),     // 31: quorumq.v1.AlterSubscriptionResponse
+	(*DeleteSubscriptionRequest)(nil),     // 32: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteSubscriptionResponse)(nil),    // 33: quorumq.v1.DeleteSubscriptionResponse
+	(*DescribeSubscriptionRequest)(nil),   // 34: quorumq.v1.DescribeSubscriptionRequest
+	(*SubscriptionPartition)(nil),         // 35: quorumq.v1.SubscriptionPartition
+	(*DescribeSubscriptionResponse)(nil),  // 36: quorumq.v1.DescribeSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),      // 37: quorumq.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),     // 38: quorumq.v1.ListSubscriptionsResponse
+	(*ConsumerGroupInfo)(nil),             // 39: quorumq.v1.ConsumerGroupInfo
+	(*ConsumerGroupMember)(nil),           // 40: quorumq.v1.ConsumerGroupMember
+	(*ConsumerGroupAssignment)(nil),       // 41: quorumq.v1.ConsumerGroupAssignment
+	(*ConsumerGroupTopic)(nil),            // 42: quorumq.v1.ConsumerGroupTopic
+	(*ListConsumerGroupsRequest)(nil),     // 43: quorumq.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),    // 44: quorumq.v1.ListConsumerGroupsResponse
+	(*DescribeConsumerGroupRequest)(nil),  // 45: quorumq.v1.DescribeConsumerGroupRequest
+	(*DescribeConsumerGroupResponse)(nil), // 46: quorumq.v1.DescribeConsumerGroupResponse
+	(*GetMetadataRequest)(nil),            // 47: quorumq.v1.GetMetadataRequest
+	(*NodeEndpoint)(nil),                  // 48: quorumq.v1.NodeEndpoint
+	(*PartitionMetadata)(nil),             // 49: quorumq.v1.PartitionMetadata
+	(*TopicMetadata)(nil),                 // 50: quorumq.v1.TopicMetadata
+	(*GetMetadataResponse)(nil),           // 51: quorumq.v1.GetMetadataResponse
+	(*OffsetQuery)(nil),                   // 52: quorumq.v1.OffsetQuery
+	(*ListOffsetsRequest)(nil),            // 53: quorumq.v1.ListOffsetsRequest
+	(*OffsetResult)(nil),                  // 54: quorumq.v1.OffsetResult
+	(*ListOffsetsResponse)(nil),           // 55: quorumq.v1.ListOffsetsResponse
+	(*GetRecordRequest)(nil),              // 56: quorumq.v1.GetRecordRequest
+	(*GetRecordResponse)(nil),             // 57: quorumq.v1.GetRecordResponse
+	(*PartitionOffset)(nil),               // 58: quorumq.v1.PartitionOffset
+	(*DeleteRecordsRequest)(nil),          // 59: quorumq.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),         // 60: quorumq.v1.DeleteRecordsResponse
+	(*ListProducersRequest)(nil),          // 61: quorumq.v1.ListProducersRequest
+	(*ProducerInfo)(nil),                  // 62: quorumq.v1.ProducerInfo
+	(*ListProducersResponse)(nil),         // 63: quorumq.v1.ListProducersResponse
+	(*ListLeasesRequest)(nil),             // 64: quorumq.v1.ListLeasesRequest
+	(*LeaseInfo)(nil),                     // 65: quorumq.v1.LeaseInfo
+	(*ListLeasesResponse)(nil),            // 66: quorumq.v1.ListLeasesResponse
+	(*LeaseToRelease)(nil),                // 67: quorumq.v1.LeaseToRelease
+	(*ReleaseLeasesRequest)(nil),          // 68: quorumq.v1.ReleaseLeasesRequest
+	(*ReleaseLeasesResponse)(nil),         // 69: quorumq.v1.ReleaseLeasesResponse
+	(*ListSessionsRequest)(nil),           // 70: quorumq.v1.ListSessionsRequest
+	(*SessionInfo)(nil),                   // 71: quorumq.v1.SessionInfo
+	(*ListSessionsResponse)(nil),          // 72: quorumq.v1.ListSessionsResponse
+	(*KickSessionRequest)(nil),            // 73: quorumq.v1.KickSessionRequest
+	(*KickSessionResponse)(nil),           // 74: quorumq.v1.KickSessionResponse
+	(*SeekPartition)(nil),                 // 75: quorumq.v1.SeekPartition
+	(*SeekRequest)(nil),                   // 76: quorumq.v1.SeekRequest
+	(*SeekResponse)(nil),                  // 77: quorumq.v1.SeekResponse
+	(*PurgeRequest)(nil),                  // 78: quorumq.v1.PurgeRequest
+	(*PurgeResponse)(nil),                 // 79: quorumq.v1.PurgeResponse
+	(*BrowseRecordsRequest)(nil),          // 80: quorumq.v1.BrowseRecordsRequest
+	(*BrowsedRecord)(nil),                 // 81: quorumq.v1.BrowsedRecord
+	(*BrowseRecordsResponse)(nil),         // 82: quorumq.v1.BrowseRecordsResponse
+	(*RecordToCancel)(nil),                // 83: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 84: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 85: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 86: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 87: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 88: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 89: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 90: quorumq.v1.GetClusterRequest
+	(*NodeInfo)(nil),                      // 91: quorumq.v1.NodeInfo
+	(*WorkerInfo)(nil),                    // 92: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 93: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 94: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 95: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 96: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 97: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 98: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 99: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 100: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 101: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 102: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 103: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 104: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 105: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 106: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 107: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 108: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 109: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 110: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 111: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 112: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 113: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 114: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 115: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 116: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 117: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 118: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 119: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 120: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 121: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 122: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 123: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 124: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 125: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 126: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 127: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 128: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 129: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 130: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 131: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 132: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 133: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 134: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 135: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 136: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 137: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 138: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 139: quorumq.v1.GetStatisticsResponse
+	nil,                                   // 140: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 141: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 142: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 143: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 144: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 145: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 146: quorumq.v1.Leader
+	(*Error)(nil),                         // 147: quorumq.v1.Error
+	(*QueueConfig)(nil),                   // 148: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 149: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),               // 150: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 151: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 152: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 153: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 154: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 155: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 156: quorumq.v1.Feature
+	(Codec)(0),                            // 157: quorumq.v1.Codec
+	(*Limit)(nil),                         // 158: quorumq.v1.Limit
+	(*ListConnectionsRequest)(nil),        // 159: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 160: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 161: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 162: quorumq.v1.CloseConnectionRequest
+	(*ListConnectionsResponse)(nil),       // 163: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 164: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 165: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 166: quorumq.v1.CloseConnectionResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -11493,222 +11615,223 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	11,  // 2: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	12,  // 3: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	11,  // 4: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	144, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	145, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	12,  // 6: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	1,   // 7: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	145, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	146, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	20,  // 9: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	146, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
-	12,  // 11: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	21,  // 12: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
-	12,  // 13: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
-	2,   // 14: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	147, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	147, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
-	25,  // 17: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	25,  // 18: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	148, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	26,  // 20: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	25,  // 21: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	144, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	26,  // 23: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	146, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	26,  // 25: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	34,  // 26: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	26,  // 27: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	40,  // 28: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	34,  // 29: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	146, // 30: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	38,  // 31: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	38,  // 32: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	39,  // 33: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	41,  // 34: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	145, // 35: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	48,  // 36: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	146, // 37: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	149, // 38: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	47,  // 39: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	49,  // 40: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	145, // 41: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	148, // 42: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	51,  // 43: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	150, // 44: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	146, // 45: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	53,  // 46: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	151, // 47: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	57,  // 48: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	57,  // 49: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	61,  // 50: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	152, // 51: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	64,  // 52: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	66,  // 53: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	70,  // 54: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	148, // 55: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	148, // 56: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	74,  // 57: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	153, // 58: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	3,   // 59: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	148, // 60: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
-	3,   // 61: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	151, // 62: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	80,  // 63: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	82,  // 64: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	154, // 65: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	84,  // 66: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	87,  // 67: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	57,  // 68: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	107, // 69: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	4,   // 70: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	139, // 71: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	91,  // 72: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	4,   // 73: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	155, // 74: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	145, // 75: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	90,  // 76: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	93,  // 77: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	92,  // 78: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	156, // 79: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	157, // 80: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	107, // 81: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	107, // 82: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	107, // 83: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	107, // 84: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	145, // 85: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	145, // 86: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 87: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 88: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	146, // 89: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	107, // 90: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	107, // 91: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	107, // 92: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	146, // 93: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	57,  // 94: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	116, // 95: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	114, // 96: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	118, // 97: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	121, // 98: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	121, // 99: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	114, // 100: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 101: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	151, // 102: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	122, // 103: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	123, // 104: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	124, // 105: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	8,   // 106: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 107: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	129, // 108: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 109: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	57,  // 110: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 111: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	125, // 112: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	127, // 113: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	126, // 114: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	128, // 115: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	140, // 116: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	141, // 117: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	131, // 118: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	131, // 119: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	131, // 120: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	133, // 121: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	142, // 122: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	143, // 123: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	2,   // 124: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	132, // 125: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	134, // 126: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	135, // 127: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	136, // 128: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	137, // 129: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 130: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 131: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 132: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 133: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	23,  // 134: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	27,  // 135: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	29,  // 136: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	31,  // 137: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	33,  // 138: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	36,  // 139: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	42,  // 140: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	44,  // 141: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	46,  // 142: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	52,  // 143: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	55,  // 144: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	58,  // 145: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	60,  // 146: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	63,  // 147: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	67,  // 148: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	69,  // 149: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	72,  // 150: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	75,  // 151: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	77,  // 152: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	79,  // 153: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	83,  // 154: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	86,  // 155: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	115, // 156: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	119, // 157: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	130, // 158: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	158, // 159: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	159, // 160: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	160, // 161: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	161, // 162: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	89,  // 163: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	95,  // 164: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	97,  // 165: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	99,  // 166: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	101, // 167: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	103, // 168: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	105, // 169: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	108, // 170: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	110, // 171: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	112, // 172: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 173: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 174: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 175: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	22,  // 176: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	24,  // 177: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	28,  // 178: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	30,  // 179: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	32,  // 180: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	35,  // 181: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	37,  // 182: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	43,  // 183: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	45,  // 184: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	50,  // 185: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	54,  // 186: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	56,  // 187: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	59,  // 188: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	62,  // 189: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	65,  // 190: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	68,  // 191: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	71,  // 192: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	73,  // 193: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	76,  // 194: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	78,  // 195: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	81,  // 196: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	85,  // 197: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	88,  // 198: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	117, // 199: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	120, // 200: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	138, // 201: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	162, // 202: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	163, // 203: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	164, // 204: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	165, // 205: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	94,  // 206: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	96,  // 207: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	98,  // 208: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	100, // 209: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	102, // 210: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	104, // 211: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	106, // 212: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	109, // 213: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	111, // 214: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	113, // 215: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	173, // [173:216] is the sub-list for method output_type
-	130, // [130:173] is the sub-list for method input_type
-	130, // [130:130] is the sub-list for extension type_name
-	130, // [130:130] is the sub-list for extension extendee
-	0,   // [0:130] is the sub-list for field type_name
+	147, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	22,  // 11: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
+	12,  // 12: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	21,  // 13: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
+	12,  // 14: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
+	2,   // 15: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
+	148, // 16: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	148, // 17: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	26,  // 18: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
+	26,  // 19: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	149, // 20: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	27,  // 21: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	26,  // 22: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	145, // 23: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	27,  // 24: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	147, // 25: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	27,  // 26: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	35,  // 27: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	27,  // 28: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	41,  // 29: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	35,  // 30: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	147, // 31: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	39,  // 32: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	39,  // 33: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	40,  // 34: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	42,  // 35: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	146, // 36: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	49,  // 37: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	147, // 38: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	150, // 39: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	48,  // 40: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	50,  // 41: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	146, // 42: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	149, // 43: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	52,  // 44: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	151, // 45: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	147, // 46: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	54,  // 47: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	152, // 48: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	58,  // 49: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	58,  // 50: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	62,  // 51: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	153, // 52: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	65,  // 53: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	67,  // 54: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	71,  // 55: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	149, // 56: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	149, // 57: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	75,  // 58: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	154, // 59: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	3,   // 60: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	149, // 61: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	3,   // 62: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	152, // 63: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	81,  // 64: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	83,  // 65: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	155, // 66: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	85,  // 67: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	88,  // 68: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	58,  // 69: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	108, // 70: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	4,   // 71: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	140, // 72: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	92,  // 73: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	4,   // 74: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	156, // 75: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	146, // 76: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	91,  // 77: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	94,  // 78: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	93,  // 79: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	157, // 80: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	158, // 81: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	108, // 82: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 83: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 84: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 85: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	146, // 86: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	146, // 87: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	5,   // 88: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	6,   // 89: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	147, // 90: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	108, // 91: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 92: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 93: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	147, // 94: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	58,  // 95: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	117, // 96: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	115, // 97: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	119, // 98: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	122, // 99: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	122, // 100: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	115, // 101: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 102: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	152, // 103: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	123, // 104: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	124, // 105: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	125, // 106: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	8,   // 107: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 108: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	130, // 109: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 110: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	58,  // 111: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 112: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	126, // 113: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	128, // 114: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	127, // 115: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	129, // 116: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	141, // 117: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	142, // 118: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	132, // 119: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	132, // 120: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	132, // 121: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	134, // 122: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	143, // 123: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	144, // 124: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	2,   // 125: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	133, // 126: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	135, // 127: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	136, // 128: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	137, // 129: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	138, // 130: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	13,  // 131: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 132: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 133: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 134: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	24,  // 135: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	28,  // 136: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	30,  // 137: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	32,  // 138: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	34,  // 139: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	37,  // 140: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	43,  // 141: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	45,  // 142: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	47,  // 143: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	53,  // 144: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	56,  // 145: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	59,  // 146: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	61,  // 147: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	64,  // 148: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	68,  // 149: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	70,  // 150: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	73,  // 151: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	76,  // 152: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	78,  // 153: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	80,  // 154: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	84,  // 155: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	87,  // 156: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	116, // 157: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	120, // 158: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	131, // 159: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	159, // 160: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	160, // 161: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	161, // 162: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	162, // 163: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	90,  // 164: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	96,  // 165: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	98,  // 166: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	100, // 167: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	102, // 168: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	104, // 169: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	106, // 170: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	109, // 171: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	111, // 172: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	113, // 173: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 174: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 175: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 176: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	23,  // 177: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	25,  // 178: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	29,  // 179: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	31,  // 180: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	33,  // 181: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	36,  // 182: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	38,  // 183: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	44,  // 184: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	46,  // 185: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	51,  // 186: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	55,  // 187: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	57,  // 188: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	60,  // 189: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	63,  // 190: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	66,  // 191: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	69,  // 192: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	72,  // 193: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	74,  // 194: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	77,  // 195: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	79,  // 196: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	82,  // 197: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	86,  // 198: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	89,  // 199: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	118, // 200: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	121, // 201: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	139, // 202: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	163, // 203: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	164, // 204: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	165, // 205: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	166, // 206: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	95,  // 207: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	97,  // 208: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	99,  // 209: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	101, // 210: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	103, // 211: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	105, // 212: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	107, // 213: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	110, // 214: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	112, // 215: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	114, // 216: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	174, // [174:217] is the sub-list for method output_type
+	131, // [131:174] is the sub-list for method input_type
+	131, // [131:131] is the sub-list for extension type_name
+	131, // [131:131] is the sub-list for extension extendee
+	0,   // [0:131] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -11728,63 +11851,64 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[14].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[20].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[22].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[15].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[27].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[30].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[41].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[47].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[43].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[45].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[66].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[68].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[69].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[72].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[70].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[73].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[75].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[74].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[96].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[84].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[97].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[103].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[98].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[104].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[110].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[112].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[114].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[116].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[111].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[115].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[117].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[119].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      11,
-			NumMessages:   133,
+			NumMessages:   134,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

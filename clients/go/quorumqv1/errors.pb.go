@@ -47,6 +47,10 @@ const (
 	Reason_REASON_NOT_ENOUGH_NODES       Reason = 38
 	Reason_REASON_OPERATION_CONFLICT     Reason = 39
 	Reason_REASON_ALREADY_EXISTS         Reason = 40
+	Reason_REASON_TRANSACTION_ABORTED    Reason = 41
+	Reason_REASON_TRANSACTION_TIMED_OUT  Reason = 42
+	Reason_REASON_LEASE_LOST             Reason = 43
+	Reason_REASON_TRANSACTION_NOT_OPEN   Reason = 44
 	Reason_REASON_TOPIC_NOT_FOUND        Reason = 50
 	Reason_REASON_PARTITION_NOT_FOUND    Reason = 51
 	Reason_REASON_SUBSCRIPTION_NOT_FOUND Reason = 52
@@ -57,6 +61,7 @@ const (
 	Reason_REASON_USER_NOT_FOUND         Reason = 57
 	Reason_REASON_TOKEN_NOT_FOUND        Reason = 58
 	Reason_REASON_EXCHANGE_NOT_FOUND     Reason = 59
+	Reason_REASON_TRANSACTION_NOT_FOUND  Reason = 61
 	Reason_REASON_OFFSET_OUT_OF_RANGE    Reason = 60
 	Reason_REASON_RECORD_TOO_LARGE       Reason = 70
 	Reason_REASON_BATCH_TOO_LARGE        Reason = 71
@@ -98,6 +103,10 @@ var (
 		38:  "REASON_NOT_ENOUGH_NODES",
 		39:  "REASON_OPERATION_CONFLICT",
 		40:  "REASON_ALREADY_EXISTS",
+		41:  "REASON_TRANSACTION_ABORTED",
+		42:  "REASON_TRANSACTION_TIMED_OUT",
+		43:  "REASON_LEASE_LOST",
+		44:  "REASON_TRANSACTION_NOT_OPEN",
 		50:  "REASON_TOPIC_NOT_FOUND",
 		51:  "REASON_PARTITION_NOT_FOUND",
 		52:  "REASON_SUBSCRIPTION_NOT_FOUND",
@@ -108,6 +117,7 @@ var (
 		57:  "REASON_USER_NOT_FOUND",
 		58:  "REASON_TOKEN_NOT_FOUND",
 		59:  "REASON_EXCHANGE_NOT_FOUND",
+		61:  "REASON_TRANSACTION_NOT_FOUND",
 		60:  "REASON_OFFSET_OUT_OF_RANGE",
 		70:  "REASON_RECORD_TOO_LARGE",
 		71:  "REASON_BATCH_TOO_LARGE",
@@ -146,6 +156,10 @@ var (
 		"REASON_NOT_ENOUGH_NODES":       38,
 		"REASON_OPERATION_CONFLICT":     39,
 		"REASON_ALREADY_EXISTS":         40,
+		"REASON_TRANSACTION_ABORTED":    41,
+		"REASON_TRANSACTION_TIMED_OUT":  42,
+		"REASON_LEASE_LOST":             43,
+		"REASON_TRANSACTION_NOT_OPEN":   44,
 		"REASON_TOPIC_NOT_FOUND":        50,
 		"REASON_PARTITION_NOT_FOUND":    51,
 		"REASON_SUBSCRIPTION_NOT_FOUND": 52,
@@ -156,6 +170,7 @@ var (
 		"REASON_USER_NOT_FOUND":         57,
 		"REASON_TOKEN_NOT_FOUND":        58,
 		"REASON_EXCHANGE_NOT_FOUND":     59,
+		"REASON_TRANSACTION_NOT_FOUND":  61,
 		"REASON_OFFSET_OUT_OF_RANGE":    60,
 		"REASON_RECORD_TOO_LARGE":       70,
 		"REASON_BATCH_TOO_LARGE":        71,
@@ -387,6 +402,7 @@ type Error struct {
 	Limit            *Limit                 `protobuf:"bytes,12,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
 	Feature          string                 `protobuf:"bytes,13,opt,name=feature,proto3" json:"feature,omitempty"`
 	FieldViolations  []*FieldViolation      `protobuf:"bytes,14,rep,name=field_violations,json=fieldViolations,proto3" json:"field_violations,omitempty"`
+	Cause            Reason                 `protobuf:"varint,15,opt,name=cause,proto3,enum=quorumq.v1.Reason" json:"cause,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -519,6 +535,13 @@ func (x *Error) GetFieldViolations() []*FieldViolation {
 	return nil
 }
 
+func (x *Error) GetCause() Reason {
+	if x != nil {
+		return x.Cause
+	}
+	return Reason_REASON_UNSPECIFIED
+}
+
 var File_quorumq_v1_errors_proto protoreflect.FileDescriptor
 
 const file_quorumq_v1_errors_proto_rawDesc = "" +
@@ -535,7 +558,7 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\vdescription\x18\x02 \x01(\tR\vdescription\"1\n" +
 	"\x05Limit\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value\"\xc6\x05\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value\"\xf0\x05\n" +
 	"\x05Error\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.quorumq.v1.ReasonR\x06reason\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1c\n" +
@@ -552,14 +575,15 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\rlatest_offset\x18\v \x01(\x04H\x05R\flatestOffset\x88\x01\x01\x12,\n" +
 	"\x05limit\x18\f \x01(\v2\x11.quorumq.v1.LimitH\x06R\x05limit\x88\x01\x01\x12\x18\n" +
 	"\afeature\x18\r \x01(\tR\afeature\x12E\n" +
-	"\x10field_violations\x18\x0e \x03(\v2\x1a.quorumq.v1.FieldViolationR\x0ffieldViolationsB\x11\n" +
+	"\x10field_violations\x18\x0e \x03(\v2\x1a.quorumq.v1.FieldViolationR\x0ffieldViolations\x12(\n" +
+	"\x05cause\x18\x0f \x01(\x0e2\x12.quorumq.v1.ReasonR\x05causeB\x11\n" +
 	"\x0f_retry_after_msB\t\n" +
 	"\a_leaderB\x14\n" +
 	"\x12_expected_sequenceB\x0e\n" +
 	"\f_next_offsetB\x12\n" +
 	"\x10_earliest_offsetB\x10\n" +
 	"\x0e_latest_offsetB\b\n" +
-	"\x06_limit*\xe6\t\n" +
+	"\x06_limit*\x82\v\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10REASON_NO_LEADER\x10\x01\x12\x18\n" +
@@ -584,7 +608,11 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\x16REASON_EXPECTED_OFFSET\x10%\x12\x1b\n" +
 	"\x17REASON_NOT_ENOUGH_NODES\x10&\x12\x1d\n" +
 	"\x19REASON_OPERATION_CONFLICT\x10'\x12\x19\n" +
-	"\x15REASON_ALREADY_EXISTS\x10(\x12\x1a\n" +
+	"\x15REASON_ALREADY_EXISTS\x10(\x12\x1e\n" +
+	"\x1aREASON_TRANSACTION_ABORTED\x10)\x12 \n" +
+	"\x1cREASON_TRANSACTION_TIMED_OUT\x10*\x12\x15\n" +
+	"\x11REASON_LEASE_LOST\x10+\x12\x1f\n" +
+	"\x1bREASON_TRANSACTION_NOT_OPEN\x10,\x12\x1a\n" +
 	"\x16REASON_TOPIC_NOT_FOUND\x102\x12\x1e\n" +
 	"\x1aREASON_PARTITION_NOT_FOUND\x103\x12!\n" +
 	"\x1dREASON_SUBSCRIPTION_NOT_FOUND\x104\x12\x1b\n" +
@@ -594,7 +622,8 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\x18REASON_SESSION_NOT_FOUND\x108\x12\x19\n" +
 	"\x15REASON_USER_NOT_FOUND\x109\x12\x1a\n" +
 	"\x16REASON_TOKEN_NOT_FOUND\x10:\x12\x1d\n" +
-	"\x19REASON_EXCHANGE_NOT_FOUND\x10;\x12\x1e\n" +
+	"\x19REASON_EXCHANGE_NOT_FOUND\x10;\x12 \n" +
+	"\x1cREASON_TRANSACTION_NOT_FOUND\x10=\x12\x1e\n" +
 	"\x1aREASON_OFFSET_OUT_OF_RANGE\x10<\x12\x1b\n" +
 	"\x17REASON_RECORD_TOO_LARGE\x10F\x12\x1a\n" +
 	"\x16REASON_BATCH_TOO_LARGE\x10G\x12\x1a\n" +
@@ -638,11 +667,12 @@ var file_quorumq_v1_errors_proto_depIdxs = []int32{
 	1, // 1: quorumq.v1.Error.leader:type_name -> quorumq.v1.Leader
 	3, // 2: quorumq.v1.Error.limit:type_name -> quorumq.v1.Limit
 	2, // 3: quorumq.v1.Error.field_violations:type_name -> quorumq.v1.FieldViolation
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	0, // 4: quorumq.v1.Error.cause:type_name -> quorumq.v1.Reason
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_errors_proto_init() }

@@ -1471,20 +1471,21 @@ func (x *ReadPartition) GetUntilOffset() uint64 {
 }
 
 type ReadRequest struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Topic           string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	TopicId         *string                `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3,oneof" json:"topic_id,omitempty"`
-	Start           *StartPosition         `protobuf:"bytes,3,opt,name=start,proto3,oneof" json:"start,omitempty"`
-	Partitions      []*ReadPartition       `protobuf:"bytes,4,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	MaxRecords      uint64                 `protobuf:"varint,5,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
-	MaxBytes        uint64                 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	MaxMessageBytes uint32                 `protobuf:"varint,7,opt,name=max_message_bytes,json=maxMessageBytes,proto3" json:"max_message_bytes,omitempty"`
-	Follow          bool                   `protobuf:"varint,8,opt,name=follow,proto3" json:"follow,omitempty"`
-	AcceptCodecs    []Codec                `protobuf:"varint,9,rep,packed,name=accept_codecs,json=acceptCodecs,proto3,enum=quorumq.v1.Codec" json:"accept_codecs,omitempty"`
-	By              TimeBy                 `protobuf:"varint,10,opt,name=by,proto3,enum=quorumq.v1.TimeBy" json:"by,omitempty"`
-	PartitionEpoch  uint64                 `protobuf:"varint,11,opt,name=partition_epoch,json=partitionEpoch,proto3" json:"partition_epoch,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Topic              string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	TopicId            *string                `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3,oneof" json:"topic_id,omitempty"`
+	Start              *StartPosition         `protobuf:"bytes,3,opt,name=start,proto3,oneof" json:"start,omitempty"`
+	Partitions         []*ReadPartition       `protobuf:"bytes,4,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	MaxRecords         uint64                 `protobuf:"varint,5,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
+	MaxBytes           uint64                 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	MaxMessageBytes    uint32                 `protobuf:"varint,7,opt,name=max_message_bytes,json=maxMessageBytes,proto3" json:"max_message_bytes,omitempty"`
+	Follow             bool                   `protobuf:"varint,8,opt,name=follow,proto3" json:"follow,omitempty"`
+	AcceptCodecs       []Codec                `protobuf:"varint,9,rep,packed,name=accept_codecs,json=acceptCodecs,proto3,enum=quorumq.v1.Codec" json:"accept_codecs,omitempty"`
+	By                 TimeBy                 `protobuf:"varint,10,opt,name=by,proto3,enum=quorumq.v1.TimeBy" json:"by,omitempty"`
+	PartitionEpoch     uint64                 `protobuf:"varint,11,opt,name=partition_epoch,json=partitionEpoch,proto3" json:"partition_epoch,omitempty"`
+	IncludeUncommitted bool                   `protobuf:"varint,12,opt,name=include_uncommitted,json=includeUncommitted,proto3" json:"include_uncommitted,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ReadRequest) Reset() {
@@ -1592,6 +1593,13 @@ func (x *ReadRequest) GetPartitionEpoch() uint64 {
 		return x.PartitionEpoch
 	}
 	return 0
+}
+
+func (x *ReadRequest) GetIncludeUncommitted() bool {
+	if x != nil {
+		return x.IncludeUncommitted
+	}
+	return false
 }
 
 type PartitionGrowth struct {
@@ -4644,7 +4652,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x05start\x18\x02 \x01(\v2\x19.quorumq.v1.StartPositionH\x00R\x05start\x88\x01\x01\x12&\n" +
 	"\funtil_offset\x18\x03 \x01(\x04H\x01R\vuntilOffset\x88\x01\x01B\b\n" +
 	"\x06_startB\x0f\n" +
-	"\r_until_offset\"\xd2\x03\n" +
+	"\r_until_offset\"\x83\x04\n" +
 	"\vReadRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x124\n" +
@@ -4660,7 +4668,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\raccept_codecs\x18\t \x03(\x0e2\x11.quorumq.v1.CodecR\facceptCodecs\x12\"\n" +
 	"\x02by\x18\n" +
 	" \x01(\x0e2\x12.quorumq.v1.TimeByR\x02by\x12'\n" +
-	"\x0fpartition_epoch\x18\v \x01(\x04R\x0epartitionEpochB\v\n" +
+	"\x0fpartition_epoch\x18\v \x01(\x04R\x0epartitionEpoch\x12/\n" +
+	"\x13include_uncommitted\x18\f \x01(\bR\x12includeUncommittedB\v\n" +
 	"\t_topic_idB\b\n" +
 	"\x06_start\"e\n" +
 	"\x0fPartitionGrowth\x12'\n" +
