@@ -68,7 +68,7 @@ class Adapter:
         return result
 
     async def open(self, kind: str, **arguments: object) -> RemoteObject:
-        """Opens a client, producer, reader or consumer."""
+        """Opens a client, producer, reader, consumer or transaction."""
         name = f"{kind}-{next(self._numbers)}"
         opened = await self.call(f"{kind}.open", **{kind: name}, **arguments)
         return RemoteObject(self, kind, name, opened)
@@ -101,7 +101,7 @@ class Adapter:
 
 
 class RemoteObject:
-    """A client, producer, reader or consumer in an adapter. `opened` is its opening result."""
+    """An object that the suite has opened in an adapter. `opened` is its opening result."""
 
     def __init__(self, adapter: Adapter, kind: str, name: str, opened: Json) -> None:
         self.adapter = adapter
@@ -116,7 +116,7 @@ class RemoteObject:
         return await self.adapter.call(op, **{self._kind: self._name}, **arguments)
 
     async def open(self, kind: str, **arguments: object) -> RemoteObject:
-        """Opens a producer, reader or consumer through this client."""
+        """Opens a producer, reader, consumer or transaction through this client."""
         return await self.adapter.open(kind, **{self._kind: self._name}, **arguments)
 
 

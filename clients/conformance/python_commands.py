@@ -18,6 +18,8 @@ from google.protobuf.message import Message
 
 import quorumq
 from clients.conformance.driver import Json
+from clients.conformance.python_routing import RoutingCommands
+from clients.conformance.python_transactions import TransactionCommands
 from clients.conformance.python_values import (
     decode_header,
     decode_outgoing,
@@ -33,7 +35,7 @@ REPORTED = (quorumq.QuorumqError, ValueError, TypeError)
 _SENDS_PER_TURN = 256
 
 
-class PythonCommands:
+class PythonCommands(RoutingCommands, TransactionCommands):
     """Holds the objects that the suite has opened. `emit` writes an event."""
 
     def __init__(self, emit: Callable[[Json], None]) -> None:
@@ -44,6 +46,7 @@ class PythonCommands:
         self._consumers: dict[str, quorumq.Consumer] = {}
         self._records: dict[int, quorumq.ConsumedRecord] = {}
         self._handlers: dict[int, asyncio.Future[str | None]] = {}
+        self._transactions: dict[str, quorumq.Transaction] = {}
         self._tokens = count(1)
 
     async def partition(self, key: str, partitions: int, hash_slots: int) -> Json:

@@ -32,6 +32,7 @@ _ERROR_CLASSES: tuple[tuple[type[Exception], str], ...] = (
     (errors.ProducerFailed, "ProducerFailed"),
     (errors.SessionLost, "SessionLost"),
     (errors.LeaseLost, "LeaseLost"),
+    (errors.TransactionAborted, "TransactionAborted"),
     (errors.FailedPrecondition, "FailedPrecondition"),
     (errors.StalePartitions, "FailedPrecondition"),
     (errors.AlreadyExists, "AlreadyExists"),
@@ -57,6 +58,8 @@ def encode_error(error: Exception) -> Json:
         "outcome_known": error.outcome_known,
         "message": str(error),
     }
+    if isinstance(error, errors.TransactionAborted):
+        fields["abort_reason"] = error.abort_reason
     if error.retry_after_ms is not None:
         fields["retry_after_ms"] = error.retry_after_ms
     return fields

@@ -11,15 +11,18 @@ import (
 // An assignment is a partition of a stream subscription that belongs to this consumer. Its offsets satisfy
 // committed <= sent <= reached() <= next.
 type assignment struct {
-	generation uint64
-	records    []*Delivery // Those that are not committed, in order.
-	acked      int         // The number of leading records that are acknowledged.
-	next       int64       // Everything before it has arrived.
-	committed  int64
-	sent       int64 // The last position sent on this stream.
-	sentEver   int64 // The highest position sent on any stream.
-	retryAt    time.Time
-	isAttached bool // The current stream's node has confirmed the assignment.
+	generation      uint64
+	records         []*Delivery // Those that are not committed, in order.
+	acked           int         // The number of leading records that are acknowledged.
+	next            int64       // Everything before it has arrived.
+	committed       int64
+	sent            int64 // The last position sent on this stream.
+	sentEver        int64 // The highest position sent on any stream.
+	retryAt         time.Time
+	withheld        []*lease  // What waits for the end of the pause after a rewind.
+	resumeAt        time.Time // When the latest retry is due, before which a rewind delivers nothing.
+	isTransactional bool      // A transaction has acknowledged one of its records.
+	isAttached      bool      // The current stream's node has confirmed the assignment.
 }
 
 // reached returns the offset of the first record that is not acknowledged.
@@ -33,9 +36,18 @@ func (a *assignment) reached() int64 {
 }
 
 // replace puts a redelivery in the place of its predecessor.
-func (a *assignment) replace(again *Delivery) {
-	i, _ := slices.BinarySearchFunc(a.records, again.offset, func(d *Delivery, offset int64) int { return cmp.Compare(d.offset, offset) })
-	a.records[i] = again
+func (a *assignment) replace(again *Delivery) { a.records[a.index(again.offset)] = again }
+
+// pauseFor makes the pause last at least for the delay, and returns how much of it remains.
+func (a *assignment) pauseFor(delay time.Duration) time.Duration {
+	delay = max(delay, time.Until(a.resumeAt))
+	a.resumeAt = time.Now().Add(delay)
+	return delay
+}
+
+func (a *assignment) index(offset int64) int {
+	i, _ := slices.BinarySearchFunc(a.records, offset, func(d *Delivery, offset int64) int { return cmp.Compare(d.offset, offset) })
+	return i
 }
 
 // An assignmentChange is reported to the program's callbacks.
@@ -75,7 +87,7 @@ func (s *assignments) revoke(partition uint32) {
 	}
 	delete(s.partitions, partition)
 	for _, d := range a.records {
-		d.isInDoubt = d.offset < a.sentEver
+		d.isInDoubt = d.isInDoubt || d.offset < a.sentEver
 		s.inbox.move(d, lost)
 	}
 	s.inbox.prune()

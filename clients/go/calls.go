@@ -25,6 +25,17 @@ var unrepeatable = map[string]bool{
 	pb.AdminService_DeleteSubscription_FullMethodName: true,
 	pb.AdminService_Seek_FullMethodName:               true,
 	pb.AdminService_Purge_FullMethodName:              true,
+	pb.AdminService_KickSession_FullMethodName:        true,
+	pb.AdminService_Redrive_FullMethodName:            true,
+	pb.RoutingService_DeleteQueue_FullMethodName:      true,
+	pb.RoutingService_PurgeQueue_FullMethodName:       true,
+}
+
+func isUnrepeatable(method string, request any) bool {
+	if publish, ok := request.(*pb.PublishRequest); ok {
+		return lacksDedupID(publish)
+	}
+	return unrepeatable[method]
 }
 
 // Invoke implements [grpc.ClientConnInterface]. It tries nodes until one gives a final answer or the time is up.
@@ -55,7 +66,7 @@ func (c *cluster) Invoke(ctx context.Context, method string, request, reply any,
 			cause = cause.inDoubt(doubt)
 			cause.cause = context.DeadlineExceeded
 			return cause
-		case !err.Retriable && (!err.transient() || unrepeatable[method]):
+		case !err.Retriable && (!err.transient() || isUnrepeatable(method, request)):
 			return err.inDoubt(doubt)
 		}
 		sleep(ctx, wait)         // The next attempt notices a cancellation.
@@ -86,7 +97,7 @@ func (c *cluster) invokeOn(ctx context.Context, n *node, method string, request,
 	if method == pb.AdminService_GetMetadata_FullMethodName {
 		timeout = metadataTimeout
 	}
-	if !unrepeatable[method] {
+	if !isUnrepeatable(method, request) {
 		a.watch(2*tickInterval, nil)
 	}
 	ctx, cancel := context.WithTimeout(a.ctx, timeout)

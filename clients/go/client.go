@@ -20,9 +20,11 @@ const connectTimeout = 10 * time.Second
 // Its calls retry where that is safe, until the deadline of their context, or for 30 seconds if there is none.
 type Client struct {
 	cluster *cluster
+	owners  transactionOwners
+	limits  batchLimits
 
 	mu        sync.Mutex
-	endpoints map[any]shutdownFunc // The open producers, readers and consumers.
+	endpoints map[any]shutdownFunc // The open producers, readers, consumers and transactions.
 	isClosed  bool
 }
 
@@ -67,7 +69,7 @@ func connectError(err error, servers []string) error {
 func (c *Client) Close() error { return closeInTime(c.Shutdown) }
 
 // Shutdown shuts down the client's producers, readers and consumers, closes its connections and returns their errors.
-// When ctx ends, whatever is still buffered is abandoned.
+// It aborts open transactions. When ctx ends, whatever is still buffered is abandoned.
 func (c *Client) Shutdown(ctx context.Context) error {
 	c.mu.Lock()
 	c.isClosed = true

@@ -14,12 +14,14 @@ import (
 // A cluster tracks the nodes that a client knows and how each has fared. Any node accepts any request, so a caller
 // needs a particular one only for speed.
 type cluster struct {
-	security  *security
-	log       *slog.Logger
-	admin     pb.AdminServiceClient     // Its calls choose a node and retry; see Invoke.
-	messaging pb.MessagingServiceClient // Likewise, for unary calls.
-	ctx       context.Context           // It ends when the client is closed.
-	cancel    context.CancelFunc
+	security     *security
+	log          *slog.Logger
+	admin        pb.AdminServiceClient       // Its calls choose a node and retry; see Invoke.
+	messaging    pb.MessagingServiceClient   // Likewise, for unary calls.
+	routing      pb.RoutingServiceClient     // Likewise.
+	transactions pb.TransactionServiceClient // Likewise.
+	ctx          context.Context             // It ends when the client is closed.
+	cancel       context.CancelFunc
 
 	mu      sync.Mutex
 	id      string
@@ -39,6 +41,7 @@ type node struct {
 func newCluster(s *security) *cluster {
 	c := &cluster{security: s, log: s.options.Logger, created: map[string]time.Time{}}
 	c.admin, c.messaging = pb.NewAdminServiceClient(c), pb.NewMessagingServiceClient(c)
+	c.routing, c.transactions = pb.NewRoutingServiceClient(c), pb.NewTransactionServiceClient(c)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	for _, i := range rand.Perm(len(s.options.Servers)) {
 		c.node(s.options.Servers[i])

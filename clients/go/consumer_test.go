@@ -98,7 +98,7 @@ func TestARetriableResultIsResentAndLeavesDoubt(t *testing.T) {
 
 func TestASlowPartitionDoesNotHoldUpOthers(t *testing.T) {
 	c := offline(t, QueueConfig(), ConsumerOptions{})
-	c.handle(nil, deliveryOf(0, 1, 0, 10))
+	c.handle(nil, deliveryOf(0, 1, 0, unansweredPerPartitionMax+5))
 	for _, d := range receiveAll(t, c) {
 		d.Ack()
 		c.collect(epoch)

@@ -26,12 +26,13 @@ type Delivery struct {
 	lease     *lease
 	offset    int64
 	state     deliveryState
-	isInDoubt bool           // A settlement may have counted although it was not confirmed.
-	rejection *Error         // The node refused the program's settlement.
-	takenAt   time.Time      // When the program received it.
-	deadline  time.Time      // When its lease ends, at the earliest.
-	extension *pb.Settlement // The latest extension, until it is confirmed.
-	timer     *time.Timer    // It delays the redelivery of a stream's record.
+	isInDoubt bool               // A settlement may have counted although it was not confirmed.
+	rejection *Error             // The node refused the program's settlement.
+	takenAt   time.Time          // When the program received it.
+	deadline  time.Time          // When its lease ends, at the earliest.
+	extension *pb.Settlement     // The latest extension, until it is confirmed.
+	pledgedTo *transactionInputs // The transaction that settles it.
+	timer     *time.Timer        // It delays the redelivery of a stream's record.
 }
 
 // A deliveryState only moves forward.
@@ -150,7 +151,7 @@ func (d *Delivery) settle(action *pb.Settlement) {
 	c := d.consumer
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if d.state == taken {
+	if d.state == taken && d.pledgedTo == nil {
 		c.isActive = true
 		c.settle(d, action)
 	}

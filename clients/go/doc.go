@@ -6,6 +6,8 @@
 //   - A [Reader] reads any range of a topic and keeps no state in the cluster.
 //   - A [Consumer] shares the records of a queue or stream subscription with other consumers.
 //
+// A [Transaction] sends and acknowledges records atomically, and a [Routing] manages exchanges and named queues.
+//
 // All of them reconnect and retry on their own. An error that remains is an [*Error], wraps [ErrInvalidArgument], or
 // is the error of the caller's context. A nil options pointer, like the zero value of each option, selects the
 // defaults. The context of a constructor limits only the opening, not the life of what it returns.

@@ -29,6 +29,7 @@ const (
 	ErrProducerFailed     Class = "ProducerFailed"     // The producer's identity no longer works.
 	ErrSessionLost        Class = "SessionLost"        // The consumer's session or assignment has ended.
 	ErrLeaseLost          Class = "LeaseLost"          // The consumer no longer held the record.
+	ErrTransactionAborted Class = "TransactionAborted" // Nothing of the transaction takes effect.
 	ErrFailedPrecondition Class = "FailedPrecondition" // The state of the cluster forbids the request.
 	ErrAlreadyExists      Class = "AlreadyExists"      // The name is taken, with other settings.
 	ErrNotFound           Class = "NotFound"           // The topic, partition or subscription does not exist.
@@ -52,7 +53,10 @@ type Error struct {
 	Reason string
 	// Message describes the failure for people.
 	Message string
-	// Retriable reports whether the same request may be sent again.
+	// AbortReason is the reason of the failure that aborted a transaction, such as "LEASE_LOST", or "UNSPECIFIED" if
+	// its program or an operator did. It is empty unless Class is [ErrTransactionAborted].
+	AbortReason string
+	// Retriable reports whether the same request may be sent again, or a new transaction may succeed.
 	Retriable bool
 	// OutcomeKnown reports whether the request certainly had no effect.
 	OutcomeKnown bool
@@ -122,18 +126,20 @@ func (e *Error) orNil() error {
 var classByReason = func() map[string]Class {
 	classes := map[string]Class{}
 	for class, reasons := range map[Class]string{
-		ErrUnavailable:        "NO_LEADER NODE_DRAINING DISK_FULL NOT_LEADER WRONG_CLUSTER UNREACHABLE TLS_MISMATCH",
-		ErrResourceExhausted:  "THROTTLED WINDOW_EXCEEDED DEDUP_FULL QUOTA BUFFER_FULL",
-		ErrOutcomeUnknown:     "UNSPECIFIED OUTCOME_UNKNOWN CONNECTION_LOST TIMEOUT",
-		ErrDeliveryTimeout:    "DELIVERY_TIMEOUT",
-		ErrClosed:             "CLOSED NOT_SENT",
-		ErrProducerFailed:     "SEQUENCE_GAP PRODUCER_FENCED PRODUCER_EXPIRED",
-		ErrSessionLost:        "STALE_GENERATION SESSION_REPLACED SESSION_EXPIRED",
-		ErrLeaseLost:          "LEASE_LOST",
-		ErrFailedPrecondition: "STALE_PARTITIONS TOPIC_REPLACED EXPECTED_OFFSET NOT_ENOUGH_NODES OPERATION_CONFLICT",
+		ErrUnavailable:       "NO_LEADER NODE_DRAINING DISK_FULL NOT_LEADER WRONG_CLUSTER UNREACHABLE TLS_MISMATCH",
+		ErrResourceExhausted: "THROTTLED WINDOW_EXCEEDED DEDUP_FULL QUOTA BUFFER_FULL",
+		ErrOutcomeUnknown:    "UNSPECIFIED OUTCOME_UNKNOWN CONNECTION_LOST TIMEOUT",
+		ErrDeliveryTimeout:   "DELIVERY_TIMEOUT",
+		ErrClosed:            "CLOSED NOT_SENT",
+		ErrProducerFailed:    "SEQUENCE_GAP PRODUCER_FENCED PRODUCER_EXPIRED",
+		ErrSessionLost:       "STALE_GENERATION SESSION_REPLACED SESSION_EXPIRED",
+		ErrLeaseLost:         "LEASE_LOST",
+		ErrFailedPrecondition: "STALE_PARTITIONS TOPIC_REPLACED EXPECTED_OFFSET NOT_ENOUGH_NODES OPERATION_CONFLICT " +
+			"TRANSACTION_TIMED_OUT TRANSACTION_NOT_OPEN",
+		ErrTransactionAborted: "TRANSACTION_ABORTED",
 		ErrAlreadyExists:      "ALREADY_EXISTS",
 		ErrNotFound: "TOPIC_NOT_FOUND PARTITION_NOT_FOUND SUBSCRIPTION_NOT_FOUND RECORD_NOT_FOUND NODE_NOT_FOUND " +
-			"OPERATION_NOT_FOUND SESSION_NOT_FOUND USER_NOT_FOUND TOKEN_NOT_FOUND EXCHANGE_NOT_FOUND",
+			"OPERATION_NOT_FOUND SESSION_NOT_FOUND USER_NOT_FOUND TOKEN_NOT_FOUND EXCHANGE_NOT_FOUND TRANSACTION_NOT_FOUND",
 		ErrOffsetOutOfRange:  "OFFSET_OUT_OF_RANGE",
 		ErrInvalidRequest:    "RECORD_TOO_LARGE BATCH_TOO_LARGE MALFORMED_BATCH EMPTY_BATCH BAD_NAME BAD_CONFIG BAD_REQUEST",
 		ErrFeatureNotEnabled: "FEATURE_NOT_ENABLED",
@@ -182,19 +188,27 @@ func fromProto(detail *pb.Error) *Error {
 	if detail == nil {
 		return nil
 	}
-	reason := fmt.Sprintf("REASON_%d", detail.Reason)
-	if name, ok := pb.Reason_name[int32(detail.Reason)]; ok {
-		reason = strings.TrimPrefix(name, "REASON_")
+	reason, abortReason := reasonName(detail.Reason), ""
+	if detail.Reason == pb.Reason_REASON_TRANSACTION_ABORTED {
+		abortReason = reasonName(detail.Cause)
 	}
 	return &Error{
 		Class:        classByReason[reason],
 		Reason:       reason,
+		AbortReason:  abortReason,
 		Message:      detail.Message,
 		Retriable:    detail.Retriable,
 		OutcomeKnown: detail.OutcomeKnown,
 		RetryAfter:   millis(detail.GetRetryAfterMs()),
 		Detail:       detail,
 	}
+}
+
+func reasonName(reason pb.Reason) string {
+	if name, ok := pb.Reason_name[int32(reason)]; ok {
+		return strings.TrimPrefix(name, "REASON_")
+	}
+	return fmt.Sprintf("REASON_%d", reason)
 }
 
 // fromStatus converts the error of a gRPC call.

@@ -97,8 +97,11 @@ func (c *Consumer) takeStream(delivery *pb.Delivery, batch receivedBatch, damage
 		for i := range l.records {
 			a.records = append(a.records, &l.records[i])
 		}
-		c.admit(l)
-		c.put(l)
+		if c.admit(l); a.withheld == nil {
+			c.put(l)
+		} else {
+			a.withheld = append(a.withheld, l)
+		}
 	}
 	a.next = int64(delivery.NextOffset)
 	if len(a.records) == 0 { // No acknowledgement will prompt the commit of the gap.
@@ -139,27 +142,64 @@ func (c *Consumer) sendBy(t time.Time) {
 
 // redeliver implements a retry, or for nil a release, in a stream, where the broker knows only positions.
 func (c *Consumer) redeliver(d *Delivery, retry *pb.Retry) {
+	a, delay := c.assignments.partitions[d.lease.partition], time.Duration(0)
+	if retry != nil {
+		delay = streamRetryDelay
+		if retry.DelayMs != nil {
+			delay = millis(*retry.DelayMs)
+		}
+	}
+	if c.move(d, settled); a.isTransactional { // The transactions of later records could only wait for this one.
+		c.rewind(d, delay, func(other *Delivery) bool { return retry != nil && other == d })
+		return
+	}
 	l := &lease{partition: d.lease.partition}
 	l.records = []Delivery{{
 		Record: d.Record, DeliveryCount: d.DeliveryCount + 1, FailedAttempts: d.FailedAttempts + count(retry != nil),
 		consumer: c, lease: l, offset: d.offset,
 	}}
 	again := &l.records[0]
-	c.move(d, settled)
 	c.admit(l)
-	c.assignments.partitions[l.partition].replace(again)
+	a.replace(again)
 	if retry == nil {
 		c.putFirst(l)
 		return
 	}
-	delay := streamRetryDelay
-	if retry.DelayMs != nil {
-		delay = millis(*retry.DelayMs)
-	}
+	a.pauseFor(delay)
 	again.timer = time.AfterFunc(delay, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.putFirst(l)
+	})
+}
+
+// rewind pauses a stream's partition, and then delivers it again in order from a record on. The earlier deliveries of
+// these records are lost. If hasFailed is not nil, it selects those that count a failed attempt.
+func (c *Consumer) rewind(first *Delivery, delay time.Duration, hasFailed func(*Delivery) bool) {
+	a := c.assignments.partitions[first.lease.partition]
+	rest := a.records[a.index(first.offset):]
+	l := &lease{partition: first.lease.partition, records: make([]Delivery, len(rest))}
+	for i, d := range rest {
+		l.records[i] = Delivery{
+			Record: d.Record, DeliveryCount: d.DeliveryCount + count(d.state != buffered),
+			FailedAttempts: d.FailedAttempts + count(hasFailed != nil && hasFailed(d)),
+			consumer:       c, lease: l, offset: d.offset,
+		}
+		d.isInDoubt, rest[i] = false, &l.records[i]
+		c.move(d, lost)
+	}
+	c.admit(l)
+	c.prune()
+	a.withheld = []*lease{l}
+	l.records[0].timer = time.AfterFunc(a.pauseFor(delay), func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if len(a.withheld) > 0 && a.withheld[0] == l { // Otherwise, the partition was rewound again.
+			for _, waiting := range a.withheld {
+				c.put(waiting)
+			}
+			a.withheld = nil
+		}
 	})
 }
 

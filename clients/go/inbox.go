@@ -24,7 +24,7 @@ type inbox struct {
 	leases    map[*lease]struct{} // Those with open records.
 	counts    [lost + 1]int
 	available signal // An entry was added, or the consumer has changed its state.
-	confirmed signal // A record has left the state settling.
+	confirmed signal // A record was settled, confirmed or lost.
 }
 
 // An inboxEntry is an error, or the records of a lease that have not had their turn.
@@ -105,7 +105,7 @@ func (in *inbox) move(d *Delivery, state deliveryState) {
 			delete(in.leases, d.lease)
 		}
 	}
-	if d.state == settling {
+	if state > taken {
 		in.confirmed.broadcast()
 	}
 	in.counts[d.state]--

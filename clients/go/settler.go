@@ -13,8 +13,9 @@ import (
 
 const (
 	// A node reads nothing more, not even heartbeats, from a consumer with 1,000 unanswered messages.
-	unansweredMax             = 900
-	unansweredPerPartitionMax = 4
+	unansweredMax = 900
+	// Up to smallWindow, each settlement is sent at once, and must not wait for the reply to another.
+	unansweredPerPartitionMax = smallWindow
 	// These keep a message well below the node's limits.
 	rangesPerMessageMax = 5_000
 	bytesPerMessageMax  = 1 << 20
@@ -174,6 +175,8 @@ func (s *settler) apply(one settlement, outcome pb.SettlementOutcome, err *Error
 	case err != nil && !err.final():
 		s.add(d, one.action)
 	case isExtension && (isDone || err != nil || outcome == pb.SettlementOutcome_SETTLEMENT_OUTCOME_LEASE_TOO_LONG):
+		d.extension = nil
+	case isExtension && d.pledgedTo != nil: // Its own commit may have ended the lease.
 		d.extension = nil
 	case isDone:
 		s.inbox.move(d, settled)

@@ -22,6 +22,7 @@ import (
 	"fmt"
 
 	quorumq "quorumq.io/client"
+	pb "quorumq.io/client/quorumqv1"
 )
 
 var (

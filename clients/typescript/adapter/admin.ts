@@ -1,5 +1,5 @@
-import { fromJson, toJson } from "@bufbuild/protobuf";
-import { connect, partitionForKey } from "@quorumq/client";
+import { fromJson, type Message, toJson } from "@bufbuild/protobuf";
+import { type Admin, connect, partitionForKey } from "@quorumq/client";
 import * as proto from "@quorumq/client/proto";
 import { type Command, type Handlers, toStart } from "./json.js";
 import { clients } from "./objects.js";
@@ -7,6 +7,16 @@ import { clients } from "./objects.js";
 const admin = (command: Command) => clients.named(command.client).admin;
 const topicConfig = ({ config }: Command) => fromJson(proto.TopicConfigSchema, config);
 const subscriptionConfig = ({ config }: Command) => fromJson(proto.SubscriptionConfigSchema, config);
+
+const methods = { ...proto.AdminService.method, ...proto.TransactionService.method };
+
+function withRequest(name: keyof Admin & keyof typeof methods) {
+  const { input, output } = methods[name];
+  return async (command: Command) => {
+    const call = admin(command)[name].bind(admin(command)) as (request: Message) => Promise<never>;
+    return toJson(output, await call(fromJson(input, command.request)));
+  };
+}
 
 export const adminHandlers: Handlers = {
   partition({ key, partitions, hashSlots }: Command & { partitions: number }) {
@@ -55,4 +65,17 @@ export const adminHandlers: Handlers = {
   async "admin.purge"(command: Command) {
     return { purged_records: await admin(command).purge(command.topic, command.subscription) };
   },
+  "admin.browse_records": withRequest("browseRecords"),
+  "admin.cancel_records": withRequest("cancelRecords"),
+  "admin.list_leases": withRequest("listLeases"),
+  "admin.release_leases": withRequest("releaseLeases"),
+  "admin.list_sessions": withRequest("listSessions"),
+  "admin.kick_session": withRequest("kickSession"),
+  "admin.summarize_dead_letters": withRequest("summarizeDeadLetters"),
+  "admin.redrive": withRequest("redrive"),
+  "admin.get_operation": withRequest("getOperation"),
+  "admin.trace_record": withRequest("traceRecord"),
+  "admin.list_transactions": withRequest("listTransactions"),
+  "admin.describe_transaction": withRequest("describeTransaction"),
+  "admin.abort_transaction": withRequest("abortTransaction"),
 };

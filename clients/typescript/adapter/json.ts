@@ -1,7 +1,14 @@
 // The JSON values of the adapter protocol, which tests/languages/README.md defines.
 
 import type { JsonValue } from "@bufbuild/protobuf";
-import { type Header, type OutgoingRecord, QuorumqError, type ReceivedRecord, type Start } from "@quorumq/client";
+import {
+  type Header,
+  type OutgoingRecord,
+  QuorumqError,
+  type ReceivedRecord,
+  type Start,
+  TransactionAbortedError,
+} from "@quorumq/client";
 
 type Bytes = string | null;
 type JsonStart = "earliest" | "latest" | { offset: number } | { time_ms: number };
@@ -23,6 +30,7 @@ export interface Command {
   topic: string;
   subscription: string;
   config: JsonValue;
+  request: JsonValue;
   start?: JsonStart;
   starts?: Record<string, JsonStart>;
   timeoutMs?: number;
@@ -106,6 +114,7 @@ export function fromError(error: unknown): object {
     retriable: error.retriable,
     outcome_known: error.outcomeKnown,
     message: error.message,
+    abort_reason: error instanceof TransactionAbortedError ? error.abortReason : undefined,
     retry_after_ms: error.retryAfterMs,
   };
 }

@@ -7,12 +7,16 @@ import { consumerHandlers } from "./consuming.js";
 import { camelCase, type Command, emit, fromError, type Handlers } from "./json.js";
 import { producerHandlers } from "./producing.js";
 import { readerHandlers } from "./reading.js";
+import { routingHandlers } from "./routing.js";
+import { transactionHandlers } from "./transactions.js";
 
 const handlers: Handlers = {
   ...adminHandlers,
   ...producerHandlers,
   ...readerHandlers,
   ...consumerHandlers,
+  ...routingHandlers,
+  ...transactionHandlers,
   ...benchHandlers,
   exit: () => process.exit(0),
 };

@@ -2,7 +2,7 @@
 
 import type { Client, ConsumedRecord, Consumer, Producer, Reader } from "@quorumq/client";
 
-class Registry<T> extends Map<string | number, T> {
+export class Registry<T> extends Map<string | number, T> {
   named(name: string | number): T {
     const object = this.get(name);
     if (object === undefined) throw new Error(`nothing is named ${name}`);

@@ -1,5 +1,4 @@
-import { create, type DescMessage, type MessageInitShape } from "@bufbuild/protobuf";
-import { reflect } from "@bufbuild/protobuf/reflect";
+import type { MessageInitShape } from "@bufbuild/protobuf";
 import {
   AdminService,
   type DescribeSubscriptionResponse,
@@ -12,17 +11,12 @@ import {
   TopicConfigSchema,
   type TopicInfo,
 } from "./gen/quorumq/v1/admin_pb.js";
-import { failure, messageOf } from "./failures.js";
+import type * as pb from "./gen/quorumq/v1/admin_pb.js";
+import * as txpb from "./gen/quorumq/v1/transactions_pb.js";
+import { allPages, choice, required, type Settings, toConfig } from "./messages.js";
 import type { CallOptions } from "./options.js";
 import { type Start, startPosition } from "./start.js";
 import type { Cluster } from "./transport/cluster.js";
-
-/** The fields of a configuration message. Its 64-bit fields also take plain numbers. */
-type Settings<Config> = {
-  [Field in keyof Config as Exclude<Field, `$${string}`>]?: NonNullable<Config[Field]> extends bigint
-    ? bigint | number
-    : Config[Field];
-};
 
 /** The settings of a topic, as in `TopicConfig` of admin.proto. */
 export type TopicSettings = Settings<TopicConfig>;
@@ -34,9 +28,12 @@ export type SubscriptionSettings = Omit<Settings<SubscriptionConfig>, "kind"> & 
 };
 
 const rpc = AdminService.method;
-const PAGE_SIZE = 1000;
+const KINDS = { queue: SubscriptionKind.QUEUE, stream: SubscriptionKind.STREAM };
 
-/** Manages topics and subscriptions. Calls are retried where that is safe, by default for up to 30 s. */
+/**
+ * Manages topics and subscriptions, and inspects queues and transactions. Calls are retried where that is safe, by
+ * default for up to 30 s.
+ */
 export class Admin {
   readonly #cluster: Cluster;
 
@@ -66,8 +63,8 @@ export class Admin {
 
   /** Lists topics by name. `prefix` applies to the name after the namespace. */
   async listTopics(options: CallOptions & { namespace?: string; prefix?: string } = {}): Promise<TopicInfo[]> {
-    const request = { namespace: options.namespace, namePrefix: options.prefix, pageSize: PAGE_SIZE };
-    const pages = await allPages((pageToken) => this.#cluster.call(rpc.listTopics, { ...request, pageToken }, options));
+    const request = { namespace: options.namespace, namePrefix: options.prefix };
+    const pages = await allPages((page) => this.#cluster.call(rpc.listTopics, { ...request, ...page }, options));
     return pages.flatMap((page) => page.topics);
   }
 
@@ -107,9 +104,7 @@ export class Admin {
 
   /** Lists the subscriptions of a topic by name. */
   async listSubscriptions(topic: string, options: CallOptions = {}): Promise<SubscriptionInfo[]> {
-    const pages = await allPages((pageToken) => {
-      return this.#cluster.call(rpc.listSubscriptions, { topic, pageSize: PAGE_SIZE, pageToken }, options);
-    });
+    const pages = await allPages((page) => this.#cluster.call(rpc.listSubscriptions, { topic, ...page }, options));
     return pages.flatMap((page) => page.subscriptions);
   }
 
@@ -128,41 +123,112 @@ export class Admin {
   async purge(topic: string, subscription: string, options: CallOptions = {}): Promise<bigint> {
     return (await this.#cluster.call(rpc.purge, { topic, subscription }, { ...options, once: true })).purgedRecords;
   }
+
+  /** Returns a page of the records that a queue has not settled, without delivering them. */
+  browseRecords(
+    request: MessageInitShape<typeof pb.BrowseRecordsRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.BrowseRecordsResponse> {
+    return this.#cluster.call(rpc.browseRecords, request, options);
+  }
+
+  /** Settles records of a queue, whoever holds them, so that they are not delivered. */
+  cancelRecords(
+    request: MessageInitShape<typeof pb.CancelRecordsRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.CancelRecordsResponse> {
+    return this.#cluster.call(rpc.cancelRecords, request, options);
+  }
+
+  /** Returns a page of the leases that the consumers of a queue hold. */
+  listLeases(
+    request: MessageInitShape<typeof pb.ListLeasesRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.ListLeasesResponse> {
+    return this.#cluster.call(rpc.listLeases, request, options);
+  }
+
+  /** Takes records from their consumers, so that they can be delivered again. */
+  releaseLeases(
+    request: MessageInitShape<typeof pb.ReleaseLeasesRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.ReleaseLeasesResponse> {
+    return this.#cluster.call(rpc.releaseLeases, request, options);
+  }
+
+  /** Returns a page of the consumers of a subscription. */
+  listSessions(
+    request: MessageInitShape<typeof pb.ListSessionsRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.ListSessionsResponse> {
+    return this.#cluster.call(rpc.listSessions, request, options);
+  }
+
+  /** Ends a consumer's session, whose records then go to others. */
+  kickSession(
+    request: MessageInitShape<typeof pb.KickSessionRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.KickSessionResponse> {
+    return this.#cluster.call(rpc.kickSession, request, { ...options, once: true });
+  }
+
+  /** Counts a page of dead letters by reason and origin. */
+  summarizeDeadLetters(
+    request: MessageInitShape<typeof pb.SummarizeDeadLettersRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.SummarizeDeadLettersResponse> {
+    return this.#cluster.call(rpc.summarizeDeadLetters, request, options);
+  }
+
+  /** Begins to give dead letters back to their queues, as a long-running operation. */
+  redrive(
+    request: MessageInitShape<typeof pb.RedriveRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.RedriveResponse> {
+    return this.#cluster.call(rpc.redrive, request, { ...options, once: true });
+  }
+
+  /** Returns the state of a long-running operation, such as a redrive. */
+  getOperation(
+    request: MessageInitShape<typeof pb.GetOperationRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.GetOperationResponse> {
+    return this.#cluster.call(rpc.getOperation, request, options);
+  }
+
+  /** Reports where a record is, and what each subscription has done with it. */
+  traceRecord(
+    request: MessageInitShape<typeof pb.TraceRecordRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<pb.TraceRecordResponse> {
+    return this.#cluster.call(rpc.traceRecord, request, options);
+  }
+
+  /** Returns a page of the unfinished transactions that the caller may see. */
+  listTransactions(
+    request: MessageInitShape<typeof txpb.ListTransactionsRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<txpb.ListTransactionsResponse> {
+    return this.#cluster.call(txpb.TransactionService.method.listTransactions, request, options);
+  }
+
+  /** Returns the state and the partitions of a transaction. */
+  describeTransaction(
+    request: MessageInitShape<typeof txpb.DescribeTransactionRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<txpb.DescribeTransactionResponse> {
+    return this.#cluster.call(txpb.TransactionService.method.describeTransaction, request, options);
+  }
+
+  /** Aborts an open transaction of any client. */
+  abortTransaction(
+    request: MessageInitShape<typeof txpb.AbortTransactionRequestSchema>,
+    options: CallOptions = {},
+  ): Promise<txpb.AbortTransactionResponse> {
+    return this.#cluster.call(txpb.TransactionService.method.abortTransaction, request, options);
+  }
 }
 
 function subscriptionConfig({ kind, ...others }: SubscriptionSettings) {
-  const kinds: Partial<Record<string, SubscriptionKind>> = {
-    queue: SubscriptionKind.QUEUE,
-    stream: SubscriptionKind.STREAM,
-  };
-  if (typeof kind === "string" && !kinds[kind]) throw new RangeError(`kind must be "queue" or "stream", not ${kind}`);
-  return toConfig(SubscriptionConfigSchema, { ...others, kind: typeof kind === "string" ? kinds[kind] : kind });
-}
-
-/** Rejects misspelled settings, which would otherwise be ignored, and values that do not fit their fields. */
-function toConfig<T extends DescMessage>(schema: T, settings: object): MessageInitShape<T> {
-  const config = create(schema);
-  const fields = reflect(schema, config);
-  for (const [name, value] of Object.entries(settings) as [string, unknown][]) {
-    if (value === undefined || name.startsWith("$")) continue;
-    const field = schema.fields.find(({ localName }) => localName === name);
-    if (!field) throw new TypeError(`${schema.name} has no setting ${name}`);
-    try {
-      fields.set(field, value);
-    } catch (error) {
-      throw new TypeError(`${name}: ${messageOf(error)}`, { cause: error });
-    }
-  }
-  return config;
-}
-
-async function allPages<Page extends { nextPageToken: string }>(fetch: (token: string) => Promise<Page>) {
-  const pages = [await fetch("")];
-  for (let token; (token = pages.at(-1)?.nextPageToken);) pages.push(await fetch(token));
-  return pages;
-}
-
-function required<T>(field: T | undefined): T {
-  if (field === undefined) throw failure("INTERNAL", "the node's response is incomplete", { outcomeKnown: false });
-  return field;
+  return toConfig(SubscriptionConfigSchema, { ...others, kind: choice("kind", kind, KINDS) });
 }

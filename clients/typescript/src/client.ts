@@ -6,6 +6,10 @@ import { type Logger, text, type WaitOptions } from "./options.js";
 import { Producer } from "./producer/producer.js";
 import type { ProducerOptions } from "./producer/settings.js";
 import { Reader, type ReaderOptions } from "./reader/reader.js";
+import { Routing } from "./routing.js";
+import { Owners } from "./transaction/owners.js";
+import { type TransactionOptions, transactionSettings } from "./transaction/settings.js";
+import { Transaction } from "./transaction/transaction.js";
 import { Cluster } from "./transport/cluster.js";
 import { Credentials } from "./transport/credentials.js";
 import { type ConnectOptions, resolveSecurity, resolveServers } from "./transport/settings.js";
@@ -36,14 +40,20 @@ export async function connect(options: ConnectOptions = {}): Promise<Client> {
 export class Client implements AsyncDisposable {
   /** Manages topics and subscriptions. */
   readonly admin: Admin;
+  /** Manages exchanges, named queues and bindings, and publishes through exchanges. */
+  readonly routing: Routing;
   readonly #cluster: Cluster;
   readonly #resources = new Set<Resource>();
+  readonly #owners: Owners;
+  readonly #transactions = new Set<Transaction>();
   #closing: Promise<void> | undefined;
 
   /** @internal */
   constructor(cluster: Cluster) {
     this.#cluster = cluster;
     this.admin = new Admin(cluster);
+    this.#owners = new Owners(cluster);
+    this.routing = new Routing(cluster);
   }
 
   /** Opens a producer for a topic. */
@@ -60,6 +70,35 @@ export class Client implements AsyncDisposable {
   consumer(topic: string, subscription: string, options: ConsumerOptions = {}): Promise<Consumer> {
     const services = { cluster: this.#cluster, admin: this.admin };
     return this.#open(topic, (onClose) => Consumer.open(services, topic, subscription, options, onClose));
+  }
+
+  /**
+   * Runs `work` in a transaction, commits, and returns its result. If `work` throws, the transaction aborts, which
+   * counts as a failed attempt of the records that it has acknowledged.
+   */
+  async transaction<T>(work: (tx: Transaction) => T | Promise<T>, options: TransactionOptions = {}): Promise<T> {
+    const tx = await this.beginTransaction(options);
+    try {
+      const result = await work(tx);
+      await tx.commit(options);
+      return result;
+    } catch (error) {
+      await tx.abortAfter(error);
+      throw error;
+    }
+  }
+
+  /** Starts a transaction that the caller must end. With an id, it first waits for this client's previous one. */
+  async beginTransaction(options: TransactionOptions = {}): Promise<Transaction> {
+    const settings = transactionSettings(options);
+    // The handlers for which a closing client waits may still run transactions.
+    if (this.#cluster.isClosed) throw failure("CLOSED", "the client is closed");
+    const owner = await this.#owners.acquire(settings, options.signal);
+    const tx: Transaction = new Transaction(this.#cluster, this.#owners, owner, settings, () =>
+      this.#transactions.delete(tx),
+    );
+    this.#transactions.add(tx);
+    return tx;
   }
 
   /** Closes everything that was opened through the client, and rejects with the first failure of a producer. */
@@ -90,6 +129,7 @@ export class Client implements AsyncDisposable {
     const closeAll = (resources: Resource[]) => Promise.allSettled(resources.map((one) => one.close({ signal })));
     // Producers go last, because running handlers may still send records.
     const results = await closeAll([...this.#resources].filter((resource) => !(resource instanceof Producer)));
+    await Promise.all([...this.#transactions].map((tx) => tx.abort({ signal })));
     results.push(...(await closeAll([...this.#resources])));
     this.#cluster.close();
     const rejected = results.find((result) => result.status === "rejected");

@@ -5,6 +5,7 @@ export interface ErrorDetails {
   outcomeKnown?: boolean;
   retryAfterMs?: number;
   violations?: readonly FieldViolation[];
+  abortReason?: string;
 }
 
 /** A field of a request that a node rejected. */
@@ -60,6 +61,16 @@ export class ProducerFailedError extends QuorumqError {}
 export class SessionLostError extends QuorumqError {}
 /** The consumer no longer held the record, so it may be delivered again. */
 export class LeaseLostError extends QuorumqError {}
+/** Nothing of the transaction takes effect, now or later. `retriable` says whether a new transaction may succeed. */
+export class TransactionAbortedError extends QuorumqError {
+  /** The reason of the failure that aborted it, such as `LEASE_LOST`, or `UNSPECIFIED` if its program or an operator did. */
+  readonly abortReason: string;
+
+  constructor(message: string, details: ErrorDetails) {
+    super(message, details);
+    this.abortReason = details.abortReason ?? "UNSPECIFIED";
+  }
+}
 /** The state of the cluster does not allow the request. */
 export class FailedPreconditionError extends QuorumqError {}
 /** The name is in use with other settings. */

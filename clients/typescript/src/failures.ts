@@ -19,7 +19,8 @@ const CLASSES: [typeof QuorumqError, RegExp][] = [
   [errors.SessionLostError, /^(STALE_GENERATION|SESSION_REPLACED|SESSION_EXPIRED)$/],
   [errors.LeaseLostError, /^LEASE_LOST$/],
   [errors.FailedPreconditionError, /^(STALE_PARTITIONS|TOPIC_REPLACED|EXPECTED_OFFSET|NOT_ENOUGH_NODES)$/],
-  [errors.FailedPreconditionError, /^(OPERATION_CONFLICT|FAILED_PRECONDITION)$/],
+  [errors.FailedPreconditionError, /^(OPERATION_CONFLICT|FAILED_PRECONDITION|TRANSACTION_(TIMED_OUT|NOT_OPEN))$/],
+  [errors.TransactionAbortedError, /^TRANSACTION_ABORTED$/],
   [errors.AlreadyExistsError, /^ALREADY_EXISTS$/],
   [errors.NotFoundError, /NOT_FOUND$/],
   [errors.OffsetOutOfRangeError, /^OFFSET_OUT_OF_RANGE$/],
@@ -29,6 +30,24 @@ const CLASSES: [typeof QuorumqError, RegExp][] = [
   [errors.PermissionDeniedError, /^PERMISSION_DENIED$/],
   [errors.CorruptError, /^CORRUPT$/],
   [errors.InternalError, /^INTERNAL$/],
+];
+
+/** After these causes of an abort, a new transaction may succeed. */
+const PASSING_CLASSES = [
+  errors.UnavailableError,
+  errors.ResourceExhaustedError,
+  errors.OutcomeUnknownError,
+  errors.LeaseLostError,
+  errors.SessionLostError,
+];
+const PASSING_REASONS = [
+  "TRANSACTION_TIMED_OUT",
+  "OPERATION_CONFLICT",
+  "PRODUCER_EXPIRED",
+  "TRANSACTION_NOT_OPEN",
+  "TRANSACTION_NOT_FOUND",
+  "STALE_PARTITIONS",
+  "BATCH_TOO_LARGE",
 ];
 
 /** Describes statuses that carry no reason because they come from gRPC or a proxy. */
@@ -62,7 +81,20 @@ export function connectionLost(message: string): QuorumqError {
 export function amend(error: QuorumqError, changes: Partial<ErrorDetails> & { message?: string }): QuorumqError {
   const { retriable, outcomeKnown, retryAfterMs, violations } = error;
   const { message = error.message, ...details } = changes;
-  return failure(error.reason, message, { retriable, outcomeKnown, retryAfterMs, violations, ...details });
+  const abortReason = error instanceof errors.TransactionAbortedError ? error.abortReason : undefined;
+  return failure(error.reason, message, { retriable, outcomeKnown, retryAfterMs, violations, abortReason, ...details });
+}
+
+/** Returns the error of a transaction that `cause` has ended. */
+export function abortedBy(cause: QuorumqError): errors.TransactionAbortedError {
+  const isReported = cause instanceof errors.TransactionAbortedError;
+  const abortReason = isReported ? cause.abortReason : cause.reason;
+  const message = isReported ? cause.message : `the transaction is aborted: ${cause.reason}: ${cause.message}`;
+  const kind = failure(abortReason, message);
+  const mayPass = PASSING_CLASSES.some((passing) => kind instanceof passing) || PASSING_REASONS.includes(abortReason);
+  const retriable = mayPass && abortReason !== "QUOTA";
+  const details = { reason: "TRANSACTION_ABORTED", abortReason, retriable, violations: cause.violations };
+  return new errors.TransactionAbortedError(message, details);
 }
 
 /** Returns whether a request that is safe to repeat may succeed later. A bug would only occur again. */
@@ -84,14 +116,18 @@ export function messageOf(error: unknown): string {
 
 /** Converts a node's error. `where` becomes a prefix of the message. */
 export function fromMessage(error: ErrorMessage, where?: string): QuorumqError {
-  const known = ReasonSchema.values.find((value) => value.number === error.reason.valueOf());
-  const reason = known?.localName ?? `REASON_${error.reason}`;
+  const reason = reasonName(error.reason);
   return failure(reason, (where ? `${where}: ` : "") + (error.message || reason), {
+    abortReason: reasonName(error.cause),
     retriable: error.retriable,
     outcomeKnown: error.outcomeKnown,
     retryAfterMs: error.retryAfterMs === undefined ? undefined : Number(error.retryAfterMs),
     violations: error.fieldViolations.map(({ field, description }) => ({ field, description })),
   });
+}
+
+function reasonName(reason: number): string {
+  return ReasonSchema.values.find((value) => value.number === reason)?.localName ?? `REASON_${reason}`;
 }
 
 /** Converts a failed call, using its status details, or else its trailers, or else its code. */

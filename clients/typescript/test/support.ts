@@ -44,6 +44,8 @@ export class RecordingHost implements LedgerHost {
     this.lostLeases += count;
   }
 
+  identity = () => ({ topic: this.topic, subscription: "workers" });
+  fail = (): void => undefined;
   settled = (): void => undefined;
   schedule = (): void => undefined;
 }

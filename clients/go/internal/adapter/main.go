@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"os"
 	"sync"
 
@@ -32,6 +33,8 @@ var (
 
 func main() {
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
+	maps.Copy(operations, routingOperations)
+	maps.Copy(operations, transactionOperations)
 	input := json.NewDecoder(bufio.NewReader(os.Stdin))
 	for {
 		c := new(command)

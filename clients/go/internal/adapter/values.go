@@ -35,6 +35,19 @@ type command struct {
 	// The type of these depends on the operation.
 	Token, Partitions, Records, Config json.RawMessage
 
+	Namespace, Exchange      string
+	Policy, Binding, Request json.RawMessage
+	IfUnused                 bool `json:"if_unused"`
+	IfEmpty                  bool `json:"if_empty"`
+	WithCounts               bool `json:"with_counts"`
+
+	Transaction          string
+	TransactionalID      string  `json:"transactional_id"`
+	TransactionTimeoutMs float64 `json:"transaction_timeout_ms"`
+	CommitTimeoutMs      float64 `json:"commit_timeout_ms"`
+	Tokens               []int64
+	Positions            map[int]int64
+
 	Key       []byte
 	HashSlots int `json:"hash_slots"`
 
@@ -229,6 +242,9 @@ func errorJSON(err error) object {
 	}
 	if e.Class == "" {
 		result["class"] = "Error"
+	}
+	if e.AbortReason != "" {
+		result["abort_reason"] = e.AbortReason
 	}
 	if e.RetryAfter > 0 {
 		result["retry_after_ms"] = e.RetryAfter.Milliseconds()

@@ -1,4 +1,5 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
+import type { QuorumqError } from "../errors.js";
 import type { OpaqueConsumeResponse, OpaqueDelivery } from "../gen/quorumq/v1/columns_pb.js";
 import type { ConsumeRequestSchema, OpenSessionSchema } from "../gen/quorumq/v1/messaging_pb.js";
 import type { HeldRecord, Settler } from "./record.js";
@@ -20,10 +21,15 @@ export interface LedgerHost {
   schedule(isUrgent: boolean): void;
   /** Learns that a node has reported the leases of this many records as lost. */
   leasesLost(count: number): void;
+  /** Returns the names and ids of the topic and the subscription. */
+  identity(): { topic: string; topicId?: string; subscription: string; subscriptionId?: string };
+  /** Ends the consumer. */
+  fail(error: QuorumqError): void;
 }
 
 /** Tracks the records that a session holds, and turns the program's settlements into messages. It does no I/O. */
 export interface Ledger extends Settler {
+  readonly host: LedgerHost;
   /** The number of records that count against the window. */
   readonly size: number;
   /** Whether some settlement has not been confirmed yet. */
@@ -34,6 +40,8 @@ export interface Ledger extends Settler {
   deliver(delivery: OpaqueDelivery): void;
   /** Takes any other event. */
   handle(event: OpaqueConsumeResponse["event"]): void;
+  /** Learns that a transaction has acknowledged a record. */
+  committedElsewhere(record: HeldRecord): void;
   /** Returns the messages that are due. */
   commands(): Command[];
   /** Prepares to repeat what the previous stream left unconfirmed. */

@@ -12,7 +12,7 @@ import { type Action, HeldRecord, lose, retryAction } from "./record.js";
 const MESSAGE_BYTES_MAX = 500_000;
 const SETTLEMENT_BYTES = 64;
 const UNANSWERED_MAX = 900;
-const UNANSWERED_PER_PARTITION_MAX = 16;
+const UNANSWERED_PER_PARTITION_MAX = 32;
 const RESEND_AFTER_MS = 500;
 const OVERDUE_MS = 200;
 
@@ -49,7 +49,7 @@ export class QueueLedger implements Ledger {
 
   /** `leaseMs` is 0 if leases last as long as the session. */
   constructor(
-    private readonly host: LedgerHost,
+    readonly host: LedgerHost,
     private readonly leaseMs: number,
     private readonly maxProcessingMs: number,
   ) {}
@@ -105,6 +105,12 @@ export class QueueLedger implements Ledger {
     // Waiting for more is pointless once a good part of the held records is settled. That includes a record that is
     // leased alone, for which the node sends nothing else.
     this.host.schedule(4 * ++this.#unsentRecords >= this.#size);
+  }
+
+  committedElsewhere(record: HeldRecord): void {
+    this.host.settled(record);
+    this.#finish(record);
+    while (this.#records.first?.state === "done") this.#records.shift();
   }
 
   extend(record: HeldRecord, leaseMs = this.leaseMs): void {
@@ -231,8 +237,9 @@ export class QueueLedger implements Ledger {
     } else if (result?.error) {
       this.#rejected(partition, run, result.error);
     } else if (result?.outcome !== SettlementOutcome.LEASE_TOO_LONG) {
-      // A settlement that is on its way has a result of its own.
-      this.#lose(until === undefined ? records : records.filter((record) => record.isOpen), "its lease has ended");
+      // A settlement that is on its way has a result of its own, and so has a transaction.
+      const unsettled = (record: HeldRecord) => record.isOpen && !record.pledgedTo;
+      this.#lose(until === undefined ? records : records.filter(unsettled), "its lease has ended");
     }
   }
 

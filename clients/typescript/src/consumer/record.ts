@@ -46,8 +46,10 @@ export interface Settler {
 /** A record goes through these states in order, and can skip some. */
 type State = "buffered" | "taken" | "settling" | "done";
 
-const ACK: Action = { case: "ack", value: {} };
-const RELEASE: Action = { case: "release", value: {} };
+/** @internal */
+export const ACK: Action = { case: "ack", value: {} };
+/** @internal */
+export const RELEASE: Action = { case: "release", value: {} };
 
 /** @internal Returns a retry, with a reason that is cut to the 1,000 bytes that nodes accept. */
 export function retryAction(reason: string, delayMs?: number): Action {
@@ -83,6 +85,8 @@ export class HeldRecord {
   #renewedUntil: number | undefined;
   /** Whether a settlement may have taken effect without being confirmed. */
   inDoubt = false;
+  /** The transaction that settles the record. */
+  pledgedTo: object | undefined;
   #error: QuorumqError | undefined;
   #done: Promise<void> | undefined;
   #resolve: (() => void) | undefined;
@@ -152,7 +156,7 @@ export class HeldRecord {
   }
 
   settle(action: Action): void {
-    if (this.isOpen) this.arrival.settler.settle(this, action);
+    if (this.isOpen && !this.pledgedTo) this.arrival.settler.settle(this, action);
   }
 
   /** Ends the record, successfully unless there is an error. */
@@ -185,6 +189,11 @@ export function lose(records: Iterable<HeldRecord>, cause: string): void {
   for (const record of records) record.finish(record.inDoubt ? doubtful : certain);
 }
 
+/** @internal Returns the bookkeeping behind the program's view of a record. */
+export function heldBehind(record: ConsumedRecord): HeldRecord {
+  return RecordHandle.held(record);
+}
+
 /** The program's view of a record. Its fields are plain data, so it can be logged and spread. */
 class RecordHandle implements ConsumedRecord {
   declare readonly topic;
@@ -203,6 +212,11 @@ class RecordHandle implements ConsumedRecord {
   declare readonly deliveryCount;
   declare readonly failedAttempts;
   readonly #held: HeldRecord;
+
+  static held(record: ConsumedRecord): HeldRecord {
+    if (#held in record) return record.#held;
+    throw new TypeError("the record does not come from a consumer");
+  }
 
   constructor(held: HeldRecord) {
     // Object.assign is several times slower.

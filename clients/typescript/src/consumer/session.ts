@@ -62,7 +62,7 @@ export class Session implements FeedListener<Response> {
   constructor(
     cluster: Cluster,
     route: Route,
-    private readonly opening: Opening,
+    readonly opening: Opening,
     private readonly parts: SessionParts,
   ) {
     const call = { method: MessagingService.method.consume, response: OpaqueConsumeResponseSchema };

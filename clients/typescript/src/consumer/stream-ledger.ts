@@ -3,11 +3,11 @@ import type { OpaqueConsumeResponse, OpaqueDelivery } from "../gen/quorumq/v1/co
 import type { Assigned, CommitResult } from "../gen/quorumq/v1/messaging_pb.js";
 import { TIMER_MS_MAX } from "../options.js";
 import { decodeBatch } from "../records/incoming.js";
-import { now } from "../waiting.js";
+import { Condition, now } from "../waiting.js";
 import type { Command, Ledger, LedgerHost, Resumption } from "./ledger.js";
-import { type Action, HeldRecord, lose } from "./record.js";
+import { ACK, type Action, HeldRecord, lose } from "./record.js";
 
-const RETRY_DELAY_MS = 1000;
+export const RETRY_DELAY_MS = 1000;
 const RESEND_AFTER_MS = 500;
 /** A node gives up only the partitions that it knows to be ours, so closing waits this long for it to confirm them. */
 const REASSIGNMENT_AWAITED_MS = 3000;
@@ -23,6 +23,12 @@ interface Assignment {
   committed: number;
   resendAt: number;
   isConfirmed: boolean;
+  /** What waits for the end of the pause after a rewind. */
+  withheld?: HeldRecord[];
+  /** When the latest retry is due, before which a rewind delivers nothing. */
+  resumeAt: number;
+  /** Whether a transaction has acknowledged one of its records. */
+  isTransactional?: boolean;
 }
 
 /** Is told when a partition comes or goes. */
@@ -30,6 +36,8 @@ export type AssignmentListener = (change: "onAssigned" | "onRevoked", partition:
 
 /** The ledger of a stream subscription. It commits up to the first unacknowledged record and redelivers locally. */
 export class StreamLedger implements Ledger {
+  /** Is notified when a record is acknowledged or lost. */
+  readonly changed = new Condition();
   readonly #assignments = new Map<number, Assignment>();
   /** The assignment of each unanswered commit, by partition and in order. An answer does not name its generation. */
   readonly #unanswered = new Map<number, Assignment[]>();
@@ -38,7 +46,7 @@ export class StreamLedger implements Ledger {
   #size = 0;
 
   constructor(
-    private readonly host: LedgerHost,
+    readonly host: LedgerHost,
     private readonly listener: AssignmentListener,
   ) {}
 
@@ -70,7 +78,8 @@ export class StreamLedger implements Ledger {
       const record = new HeldRecord(arrival, index, 1, 0);
       assignment.records.set(record.offset, record);
       this.#size++;
-      this.host.offer(record);
+      if (assignment.withheld) assignment.withheld.push(record);
+      else this.host.offer(record);
     }
   }
 
@@ -79,10 +88,63 @@ export class StreamLedger implements Ledger {
     this.host.settled(record);
     if (action.case === "ack") {
       record.markSettling();
+      this.changed.notify();
       this.host.schedule(4 * ++this.#unsentRecords >= this.#size);
     } else {
       this.#redeliver(record, action.case === "retry" ? Number(action.value.delayMs ?? RETRY_DELAY_MS) : undefined);
     }
+  }
+
+  /** The ordinary commit of the same position frees the window. */
+  committedElsewhere(record: HeldRecord): void {
+    this.settle(record, ACK);
+  }
+
+  /** Returns an earlier record of the partition that neither is acknowledged nor shares the record's transaction. */
+  openBefore({ arrival, offset, pledgedTo }: HeldRecord): HeldRecord | undefined {
+    for (const earlier of this.#assignments.get(arrival.batch.partition)?.records.values() ?? []) {
+      if (earlier.offset >= offset) break;
+      if (earlier.state !== "settling" && earlier.pledgedTo !== pledgedTo) return earlier;
+    }
+    return undefined;
+  }
+
+  positionAfter({ arrival, offset }: HeldRecord): { partition: number; generation?: bigint; position: bigint } {
+    const { partition } = arrival.batch;
+    return { partition, generation: this.#assignments.get(partition)?.generation, position: BigInt(offset + 1) };
+  }
+
+  markTransactional(partition: number): void {
+    const assignment = this.#assignments.get(partition);
+    if (assignment) assignment.isTransactional = true;
+  }
+
+  /** Pauses a partition, and then delivers it again in order from a record on. The earlier deliveries are lost. */
+  rewind(first: HeldRecord, delayMs: number, hasFailed?: (record: HeldRecord) => boolean): void {
+    const assignment = this.#assignments.get(first.arrival.batch.partition);
+    if (!assignment) return;
+    const rest = [...assignment.records.values()].filter(({ offset }) => offset >= first.offset);
+    this.host.settled(first);
+    const withheld = rest.map((old) => {
+      const deliveryCount = old.deliveryCount + Number(old.state !== "buffered");
+      const failedAttempts = old.failedAttempts + Number(hasFailed?.(old) ?? false);
+      const again = new HeldRecord({ ...old.arrival, time: now() }, old.index, deliveryCount, failedAttempts);
+      assignment.records.set(again.offset, again);
+      old.inDoubt = false;
+      return again;
+    });
+    assignment.withheld = withheld;
+    assignment.resumeAt = Math.max(assignment.resumeAt, now() + delayMs);
+    lose(rest, "its partition was rewound");
+    this.changed.notify();
+    const resume = () => {
+      assignment.redeliveries.delete(timer);
+      if (assignment.withheld !== withheld) return; // The partition was rewound again.
+      for (const record of withheld) this.host.offer(record);
+      assignment.withheld = undefined;
+    };
+    const timer = setTimeout(resume, Math.min(Math.max(0, assignment.resumeAt - now()), TIMER_MS_MAX));
+    assignment.redeliveries.add(timer);
   }
 
   extend(): void {
@@ -147,7 +209,7 @@ export class StreamLedger implements Ledger {
     this.#revoke(partition, "its partition was reassigned");
     const offset = Number(position);
     const positions = { nextOffset: offset, sent: offset, committed: offset };
-    const empty = { records: new Map(), redeliveries: new Set<NodeJS.Timeout>(), resendAt: 0 };
+    const empty = { records: new Map(), redeliveries: new Set<NodeJS.Timeout>(), resendAt: 0, resumeAt: 0 };
     this.#assignments.set(partition, { generation, isConfirmed: true, ...positions, ...empty });
     this.listener("onAssigned", partition);
   }
@@ -160,6 +222,7 @@ export class StreamLedger implements Ledger {
     for (const timer of assignment.redeliveries) clearTimeout(timer);
     takeBackCommits(assignment);
     lose(assignment.records.values(), cause);
+    this.changed.notify();
     this.listener("onRevoked", partition);
   }
 
@@ -189,6 +252,12 @@ export class StreamLedger implements Ledger {
     const assignment = this.#assignments.get(arrival.batch.partition);
     previous.finish();
     if (!assignment) return;
+    // The transactions of later records could only wait for this one.
+    if (assignment.isTransactional) {
+      this.rewind(previous, delayMs ?? 0, (other) => delayMs !== undefined && other === previous);
+      return;
+    }
+    assignment.resumeAt = Math.max(assignment.resumeAt, now() + (delayMs ?? 0));
     const failedAttempts = previous.failedAttempts + (delayMs === undefined ? 0 : 1);
     const again = new HeldRecord({ ...arrival, time: now() }, index, previous.deliveryCount + 1, failedAttempts);
     assignment.records.set(again.offset, again);

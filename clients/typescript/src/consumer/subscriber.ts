@@ -1,3 +1,4 @@
+import type { QuorumqError } from "../errors.js";
 import { failure, messageOf } from "../failures.js";
 import { type SubscriptionConfig, SubscriptionKind } from "../gen/quorumq/v1/admin_pb.js";
 import { Codec } from "../gen/quorumq/v1/records_pb.js";
@@ -139,6 +140,15 @@ export class Subscriber implements LedgerHost {
 
   leasesLost(count: number): void {
     this.#losses.leasesLost(count);
+  }
+
+  identity(): ReturnType<LedgerHost["identity"]> {
+    const { subscription = "", topicId, subscriptionId } = this.session.opening;
+    return { topic: this.topic, topicId, subscription, subscriptionId };
+  }
+
+  fail(error: QuorumqError): void {
+    this.session.onFailure(error);
   }
 
   get #window(): number {

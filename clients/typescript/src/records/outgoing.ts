@@ -1,6 +1,6 @@
 // Serialises records straight into the bytes of a batch. Generated code would allocate and copy for each of them.
 
-import type { MessageInitShape } from "@bufbuild/protobuf";
+import { create, type MessageInitShape, type MessageShape } from "@bufbuild/protobuf";
 import { RecordSchema } from "../gen/quorumq/v1/records_pb.js";
 import { epochMs, integer, text, YEAR_MS } from "../options.js";
 import { encode } from "../transport/stream.js";
@@ -34,6 +34,9 @@ export interface OutgoingRecord {
   expiresAtMs?: Date | number;
 }
 
+/** A record for an exchange or a named queue. Its `subject` is the routing key. */
+export type RoutedRecord = Omit<OutgoingRecord, "partition">;
+
 const FIELDS: Record<keyof OutgoingRecord, true> = {
   key: true,
   value: true,
@@ -61,18 +64,11 @@ export class PreparedRecord {
 
   /** Throws a TypeError or RangeError for what every node would reject, since that would fail a whole batch. */
   constructor(public source: OutgoingRecord) {
-    if (typeof source !== "object" || source instanceof Uint8Array) {
-      throw new TypeError("a record must be an object, such as { value }");
-    }
-    // Without a value, an unknown field is most likely the payload, which would be lost silently.
-    if (source.value === undefined) {
-      const unknown = Object.keys(source).find((name) => !Object.hasOwn(FIELDS, name));
-      if (unknown !== undefined) throw new TypeError(`a record has no field ${unknown}; put its content in value`);
-    }
+    checkShape(source);
     const { priority, delayMs, deliverAtMs, ttlMs, expiresAtMs, headers, timestampMs, dedupId, subject } = source;
     this.isScheduled = Boolean(priority) || (delayMs ?? deliverAtMs ?? ttlMs ?? expiresAtMs) !== undefined;
     const isPlain = (headers ?? timestampMs ?? dedupId ?? subject ?? priority) === undefined && !this.isScheduled;
-    this.#otherFields = isPlain ? undefined : encodeOtherFields(source);
+    this.#otherFields = isPlain ? undefined : encode(RecordSchema, otherFields(source));
     this.#keyBytes = byteLength("key", source.key);
     this.#valueBytes = byteLength("value", source.value);
     this.size = fieldSize(this.#keyBytes) + fieldSize(this.#valueBytes) + (this.#otherFields?.length ?? 0);
@@ -100,6 +96,25 @@ export class PreparedRecord {
   }
 }
 
+/** @internal Validates a record, and returns a copy in protocol form. */
+export function toMessage(source: OutgoingRecord): MessageShape<typeof RecordSchema> {
+  checkShape(source);
+  const message = create(RecordSchema, otherFields(source));
+  for (const name of ["key", "value"] as const) {
+    const data = source[name];
+    if (byteLength(name, data) >= 0)
+      message[name] = typeof data === "string" ? Buffer.from(data) : Buffer.from(data ?? []);
+  }
+  return message;
+}
+
+/** @internal Converts a record for an exchange, which has no partitions. */
+export function toRoutedMessage(source: OutgoingRecord): MessageShape<typeof RecordSchema> {
+  const message = toMessage(source);
+  if (source.partition !== undefined) throw new TypeError("a record for an exchange or a named queue has no partition");
+  return message;
+}
+
 /** @internal Returns the parts of a length-delimited field whose contents are `parts`. */
 export function nestedField(field: number, ...parts: Uint8Array[]): Uint8Array[] {
   const length = parts.reduce((sum, part) => sum + part.length, 0);
@@ -118,6 +133,17 @@ export function varintFields(...fields: [number, number | bigint][]): Uint8Array
     bytes.push(Number(rest));
   }
   return Buffer.from(bytes);
+}
+
+function checkShape(source: OutgoingRecord): void {
+  if (typeof source !== "object" || source instanceof Uint8Array) {
+    throw new TypeError("a record must be an object, such as { value }");
+  }
+  // Without a value, an unknown field is most likely the payload, which would be lost silently.
+  if (source.value === undefined) {
+    const unknown = Object.keys(source).find((name) => !Object.hasOwn(FIELDS, name));
+    if (unknown !== undefined) throw new TypeError(`a record has no field ${unknown}; put its content in value`);
+  }
 }
 
 /** Returns -1 for an absent field. */
@@ -147,7 +173,7 @@ function writeBytes(target: Buffer, position: number, field: number, data: Outgo
   return position + length;
 }
 
-function encodeOtherFields(record: OutgoingRecord): Uint8Array {
+function otherFields(record: OutgoingRecord): MessageInitShape<typeof RecordSchema> {
   const { headers, timestampMs, dedupId, subject, priority, delayMs, deliverAtMs, ttlMs, expiresAtMs } = record;
   if (delayMs !== undefined && deliverAtMs !== undefined) throw new TypeError("give either delayMs or deliverAtMs");
   if (ttlMs !== undefined && expiresAtMs !== undefined) throw new TypeError("give either ttlMs or expiresAtMs");
@@ -161,5 +187,5 @@ function encodeOtherFields(record: OutgoingRecord): Uint8Array {
   if (deliverAtMs !== undefined) fields.due = { case: "deliverAtMs", value: epochMs("deliverAtMs", deliverAtMs) };
   if (ttlMs !== undefined) fields.expiry = { case: "ttlMs", value: BigInt(integer("ttlMs", ttlMs, 1, YEAR_MS)) };
   if (expiresAtMs !== undefined) fields.expiry = { case: "expiresAtMs", value: epochMs("expiresAtMs", expiresAtMs) };
-  return encode(RecordSchema, fields);
+  return fields;
 }

@@ -26,6 +26,8 @@ interface RetryOptions extends CallOptions {
 /** Knows the nodes of one cluster, chooses among them and retries requests. */
 export class Cluster implements NodeContext {
   clusterId = "";
+  /** The largest batch of each topic that transactions have used. */
+  readonly batchLimits = new Map<string, number>();
   readonly #nodes = new Map<string, Node>();
   readonly #refreshing = new Set<Route>();
   readonly #createdAt = new Map<string, number>();
@@ -142,6 +144,15 @@ export class Cluster implements NodeContext {
       if (name === topic || now() > createdAt + NEW_TOPIC_KNOWN_WITHIN_MS) this.#createdAt.delete(name);
     }
     if (change === "created") this.#createdAt.set(topic, now());
+  }
+
+  get isClosed(): boolean {
+    return this.#closedBy !== undefined;
+  }
+
+  /** Waits for `ms`, or until the client is closed. */
+  async pause(ms: number): Promise<void> {
+    if (!this.isClosed) await this.#closing.wait(undefined, ms);
   }
 
   close(): void {

@@ -10,6 +10,7 @@ import io.quorumq.client.QuorumqClient;
 import io.quorumq.client.RecordConsumer;
 import io.quorumq.client.RecordProducer;
 import io.quorumq.client.RecordReader;
+import io.quorumq.client.Transaction;
 import java.io.BufferedReader;
 import java.io.FileDescriptor;
 import java.io.FileOutputStream;
@@ -36,7 +37,10 @@ public final class Adapter {
     ClientCommands.register(this);
     ProducerCommands.register(this);
     ReaderCommands.register(this);
-    new ConsumerCommands(this).register();
+    ConsumerCommands consumers = new ConsumerCommands(this);
+    consumers.register();
+    new TransactionCommands(this, consumers).register();
+    new RoutingCommands(this).register();
     BenchCommands.register(this);
     action("exit", command -> System.exit(0));
   }
@@ -85,6 +89,10 @@ public final class Adapter {
 
   RecordConsumer consumer(Command command) {
     return (RecordConsumer) get(command, "consumer");
+  }
+
+  Transaction transaction(Command command) {
+    return (Transaction) get(command, "transaction");
   }
 
   private Object get(Command command, String kind) {

@@ -1,13 +1,25 @@
 package io.quorumq.adapter;
 
+import com.google.protobuf.Message;
 import io.quorumq.client.Admin;
 import io.quorumq.client.Partitioner;
 import io.quorumq.client.QuorumqClient;
 import io.quorumq.client.Start;
+import io.quorumq.v1.BrowseRecordsRequest;
+import io.quorumq.v1.CancelRecordsRequest;
+import io.quorumq.v1.GetOperationRequest;
+import io.quorumq.v1.KickSessionRequest;
+import io.quorumq.v1.ListLeasesRequest;
+import io.quorumq.v1.ListSessionsRequest;
+import io.quorumq.v1.RedriveRequest;
+import io.quorumq.v1.ReleaseLeasesRequest;
 import io.quorumq.v1.SubscriptionConfig;
+import io.quorumq.v1.SummarizeDeadLettersRequest;
 import io.quorumq.v1.TopicConfig;
 import io.quorumq.v1.TopicMetadata;
+import io.quorumq.v1.TraceRecordRequest;
 import java.util.Map;
+import java.util.function.BiFunction;
 import java.util.function.Function;
 
 /** The commands for clients and administration. */
@@ -25,6 +37,7 @@ final class ClientCommands {
                 : adapter.client(c).admin();
     registerTopics(adapter, admin);
     registerSubscriptions(adapter, admin);
+    registerQueues(adapter);
   }
 
   private static void registerTopics(Adapter adapter, Function<Command, Admin> admin) {
@@ -66,6 +79,41 @@ final class ClientCommands {
     adapter.action("admin.seek", c -> admin.apply(c).seek(topic(c), name(c), c.start("start")));
     adapter.query(
         "admin.purge", c -> Map.of("purged_records", admin.apply(c).purge(topic(c), name(c))));
+  }
+
+  private static void registerQueues(Adapter adapter) {
+    withRequest(
+        adapter, "browse_records", BrowseRecordsRequest.getDefaultInstance(), Admin::browseRecords);
+    withRequest(
+        adapter, "cancel_records", CancelRecordsRequest.getDefaultInstance(), Admin::cancelRecords);
+    withRequest(adapter, "list_leases", ListLeasesRequest.getDefaultInstance(), Admin::listLeases);
+    withRequest(
+        adapter, "release_leases", ReleaseLeasesRequest.getDefaultInstance(), Admin::releaseLeases);
+    withRequest(
+        adapter, "list_sessions", ListSessionsRequest.getDefaultInstance(), Admin::listSessions);
+    withRequest(
+        adapter, "kick_session", KickSessionRequest.getDefaultInstance(), Admin::kickSession);
+    withRequest(
+        adapter,
+        "summarize_dead_letters",
+        SummarizeDeadLettersRequest.getDefaultInstance(),
+        Admin::summarizeDeadLetters);
+    withRequest(adapter, "redrive", RedriveRequest.getDefaultInstance(), Admin::redrive);
+    withRequest(
+        adapter, "get_operation", GetOperationRequest.getDefaultInstance(), Admin::getOperation);
+    withRequest(
+        adapter, "trace_record", TraceRecordRequest.getDefaultInstance(), Admin::traceRecord);
+  }
+
+  @SuppressWarnings("unchecked") // A message's builder builds a message of the same class.
+  static <Q extends Message> void withRequest(
+      Adapter adapter, String name, Q empty, BiFunction<Admin, Q, Message> call) {
+    adapter.query(
+        "admin." + name,
+        c -> {
+          Q request = (Q) c.message("request", empty.toBuilder()).build();
+          return Json.message(call.apply(adapter.client(c).admin(), request));
+        });
   }
 
   private static String topic(Command command) {

@@ -33,6 +33,10 @@ final class ConsumerCommands {
     adapter.action("consumer.close", c -> adapter.consumer(c).close());
   }
 
+  LeasedRecord record(long token) {
+    return records.get(token);
+  }
+
   private RecordConsumer open(Command command) {
     RecordConsumer.Builder builder =
         adapter.client(command).consumer(command.string("topic"), command.string("subscription"));

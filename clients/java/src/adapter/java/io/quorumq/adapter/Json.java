@@ -8,6 +8,7 @@ import com.google.protobuf.util.JsonFormat;
 import io.quorumq.client.QuorumqException;
 import io.quorumq.client.RecordHeader;
 import io.quorumq.client.StoredRecord;
+import io.quorumq.client.TransactionAbortedException;
 import io.quorumq.v1.HeaderType;
 import java.io.UncheckedIOException;
 import java.time.Instant;
@@ -59,6 +60,9 @@ final class Json {
     json.put("retriable", error.isRetriable());
     json.put("outcome_known", error.isOutcomeKnown());
     json.put("message", error.getMessage());
+    if (error instanceof TransactionAbortedException aborted) {
+      json.put("abort_reason", aborted.abortReason());
+    }
     error.retryAfter().ifPresent(delay -> json.put("retry_after_ms", delay.toMillis()));
     return json;
   }

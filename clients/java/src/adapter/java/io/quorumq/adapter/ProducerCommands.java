@@ -72,7 +72,7 @@ final class ProducerCommands {
         "duplicate", result.duplicate());
   }
 
-  private static OutgoingRecord outgoing(Command json) {
+  static OutgoingRecord outgoing(Command json) {
     OutgoingRecord.Builder builder = OutgoingRecord.builder();
     builder.key(json.bytes("key")).value(json.bytes("value"));
     json.objects("headers").forEach(header -> builder.header(Json.parseHeader(header)));

@@ -1,9 +1,15 @@
 package io.quorumq.client;
 
 import io.grpc.MethodDescriptor;
+import io.quorumq.v1.AbortTransactionRequest;
+import io.quorumq.v1.AbortTransactionResponse;
 import io.quorumq.v1.AdminServiceGrpc;
 import io.quorumq.v1.AlterSubscriptionRequest;
 import io.quorumq.v1.AlterTopicRequest;
+import io.quorumq.v1.BrowseRecordsRequest;
+import io.quorumq.v1.BrowseRecordsResponse;
+import io.quorumq.v1.CancelRecordsRequest;
+import io.quorumq.v1.CancelRecordsResponse;
 import io.quorumq.v1.CreateSubscriptionRequest;
 import io.quorumq.v1.CreateTopicRequest;
 import io.quorumq.v1.DeleteSubscriptionRequest;
@@ -12,22 +18,43 @@ import io.quorumq.v1.DescribeSubscriptionRequest;
 import io.quorumq.v1.DescribeSubscriptionResponse;
 import io.quorumq.v1.DescribeTopicRequest;
 import io.quorumq.v1.DescribeTopicResponse;
+import io.quorumq.v1.DescribeTransactionRequest;
+import io.quorumq.v1.DescribeTransactionResponse;
+import io.quorumq.v1.GetOperationRequest;
+import io.quorumq.v1.GetOperationResponse;
+import io.quorumq.v1.KickSessionRequest;
+import io.quorumq.v1.KickSessionResponse;
+import io.quorumq.v1.ListLeasesRequest;
+import io.quorumq.v1.ListLeasesResponse;
+import io.quorumq.v1.ListSessionsRequest;
+import io.quorumq.v1.ListSessionsResponse;
 import io.quorumq.v1.ListSubscriptionsRequest;
 import io.quorumq.v1.ListTopicsRequest;
+import io.quorumq.v1.ListTransactionsRequest;
+import io.quorumq.v1.ListTransactionsResponse;
 import io.quorumq.v1.PurgeRequest;
+import io.quorumq.v1.RedriveRequest;
+import io.quorumq.v1.RedriveResponse;
+import io.quorumq.v1.ReleaseLeasesRequest;
+import io.quorumq.v1.ReleaseLeasesResponse;
 import io.quorumq.v1.SeekRequest;
 import io.quorumq.v1.SubscriptionConfig;
 import io.quorumq.v1.SubscriptionInfo;
 import io.quorumq.v1.SubscriptionKind;
+import io.quorumq.v1.SummarizeDeadLettersRequest;
+import io.quorumq.v1.SummarizeDeadLettersResponse;
 import io.quorumq.v1.TopicConfig;
 import io.quorumq.v1.TopicInfo;
+import io.quorumq.v1.TraceRecordRequest;
+import io.quorumq.v1.TraceRecordResponse;
+import io.quorumq.v1.TransactionServiceGrpc;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 
 /**
- * Manages topics and subscriptions. The calls block, and retry where that is safe. The file {@code
- * admin.proto} documents the messages.
+ * Manages topics and subscriptions, and inspects queues and transactions. The calls block, and
+ * retry where that is safe. The file {@code admin.proto} documents the messages.
  */
 public final class Admin {
   private static final int PAGE_SIZE = 1_000;
@@ -145,6 +172,71 @@ public final class Admin {
   public long purge(String topic, String subscription) {
     var request = PurgeRequest.newBuilder().setTopic(topic).setSubscription(subscription);
     return callOnce(AdminServiceGrpc.getPurgeMethod(), request.build()).getPurgedRecords();
+  }
+
+  /** Returns a page of the records that a queue has not settled, without delivering them. */
+  public BrowseRecordsResponse browseRecords(BrowseRecordsRequest request) {
+    return call(AdminServiceGrpc.getBrowseRecordsMethod(), request);
+  }
+
+  /** Settles records of a queue, whoever holds them, so that they are not delivered. */
+  public CancelRecordsResponse cancelRecords(CancelRecordsRequest request) {
+    return call(AdminServiceGrpc.getCancelRecordsMethod(), request);
+  }
+
+  /** Returns a page of the leases that the consumers of a queue hold. */
+  public ListLeasesResponse listLeases(ListLeasesRequest request) {
+    return call(AdminServiceGrpc.getListLeasesMethod(), request);
+  }
+
+  /** Takes records from their consumers, so that they can be delivered again. */
+  public ReleaseLeasesResponse releaseLeases(ReleaseLeasesRequest request) {
+    return call(AdminServiceGrpc.getReleaseLeasesMethod(), request);
+  }
+
+  /** Returns a page of the consumers of a subscription. */
+  public ListSessionsResponse listSessions(ListSessionsRequest request) {
+    return call(AdminServiceGrpc.getListSessionsMethod(), request);
+  }
+
+  /** Ends a consumer's session, whose records then go to others. */
+  public KickSessionResponse kickSession(KickSessionRequest request) {
+    return callOnce(AdminServiceGrpc.getKickSessionMethod(), request);
+  }
+
+  /** Counts a page of dead letters by reason and origin. */
+  public SummarizeDeadLettersResponse summarizeDeadLetters(SummarizeDeadLettersRequest request) {
+    return call(AdminServiceGrpc.getSummarizeDeadLettersMethod(), request);
+  }
+
+  /** Begins to give dead letters back to their queues, as a long-running operation. */
+  public RedriveResponse redrive(RedriveRequest request) {
+    return callOnce(AdminServiceGrpc.getRedriveMethod(), request);
+  }
+
+  /** Returns the state of a long-running operation, such as a redrive. */
+  public GetOperationResponse getOperation(GetOperationRequest request) {
+    return call(AdminServiceGrpc.getGetOperationMethod(), request);
+  }
+
+  /** Reports where a record is, and what each subscription has done with it. */
+  public TraceRecordResponse traceRecord(TraceRecordRequest request) {
+    return call(AdminServiceGrpc.getTraceRecordMethod(), request);
+  }
+
+  /** Returns a page of the unfinished transactions that the caller may see. */
+  public ListTransactionsResponse listTransactions(ListTransactionsRequest request) {
+    return call(TransactionServiceGrpc.getListTransactionsMethod(), request);
+  }
+
+  /** Returns the state and the partitions of a transaction. */
+  public DescribeTransactionResponse describeTransaction(DescribeTransactionRequest request) {
+    return call(TransactionServiceGrpc.getDescribeTransactionMethod(), request);
+  }
+
+  /** Aborts an open transaction of any client. */
+  public AbortTransactionResponse abortTransaction(AbortTransactionRequest request) {
+    return call(TransactionServiceGrpc.getAbortTransactionMethod(), request);
   }
 
   private <Q, R> R call(MethodDescriptor<Q, R> method, Q request) {

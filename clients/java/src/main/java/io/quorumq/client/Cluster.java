@@ -31,6 +31,9 @@ final class Cluster {
   final Loop loop = new Loop();
   final Security security;
 
+  /** The largest batch of each topic that transactions have used. */
+  final Map<String, Integer> batchLimits = new ConcurrentHashMap<>();
+
   private final List<String> seeds;
   private final Map<String, Node> nodes = new LinkedHashMap<>();
   private final Map<String, Long> newTopics = new ConcurrentHashMap<>();

@@ -34,11 +34,13 @@ final class Errors {
   }
 
   static QuorumqException from(Error error) {
-    String reason =
-        error.getReason() == Reason.UNRECOGNIZED
-            ? "REASON_" + error.getReasonValue()
-            : error.getReason().name().substring("REASON_".length());
-    return create(reason, error);
+    return create(name(error.getReason(), error.getReasonValue()), error);
+  }
+
+  static String name(Reason reason, int number) {
+    return reason == Reason.UNRECOGNIZED
+        ? "REASON_" + number
+        : reason.name().substring("REASON_".length());
   }
 
   static QuorumqException from(RecordSkipped skipped) {
@@ -133,8 +135,11 @@ final class Errors {
           "TOPIC_REPLACED",
           "EXPECTED_OFFSET",
           "NOT_ENOUGH_NODES",
+          "TRANSACTION_TIMED_OUT",
+          "TRANSACTION_NOT_OPEN",
           "OPERATION_CONFLICT" ->
           new FailedPreconditionException(reason, details);
+      case "TRANSACTION_ABORTED" -> new TransactionAbortedException(details);
       case "ALREADY_EXISTS" -> new AlreadyExistsException(reason, details);
       case "OFFSET_OUT_OF_RANGE" -> new OffsetOutOfRangeException(reason, details);
       case "RECORD_TOO_LARGE",

@@ -31,6 +31,7 @@ final class Inbox {
   private long brokerOffsetMs = Long.MIN_VALUE;
   private boolean stopped;
   private QuorumqException failure;
+  private CompletableFuture<Void> change;
 
   Inbox(Executor threads) {
     listeners = new Callbacks(threads);
@@ -202,9 +203,19 @@ final class Inbox {
     notifyAll();
   }
 
+  /** Returns a future that completes, under the monitor, when some record changes its state. */
+  CompletableFuture<Void> nextChange() {
+    change = change == null ? new CompletableFuture<>() : change;
+    return change.copy();
+  }
+
   void move(LeasedRecord record, LeasedRecord.State state) {
     if (record.isFinished()) {
       return;
+    }
+    if (change != null) {
+      change.complete(null);
+      change = null;
     }
     counts[record.state.ordinal()]--;
     record.state = state;

@@ -37,7 +37,7 @@ public final class LeasedRecord extends StoredRecord {
   final long leaseId;
 
   final long arrivedAt;
-  private final Ledger ledger;
+  final Ledger ledger;
   private final int deliveryCount;
   private final int failedAttempts;
 
@@ -54,6 +54,9 @@ public final class LeasedRecord extends StoredRecord {
   boolean inDoubt;
 
   CompletableFuture<Void> confirmation;
+
+  /** The transaction that settles the record, if any. */
+  TransactionInputs pledgedTo;
 
   LeasedRecord(
       StoredRecord stored,

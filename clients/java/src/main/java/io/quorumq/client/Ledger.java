@@ -21,11 +21,20 @@ abstract class Ledger {
 
   private static final int SMALL_WINDOW = 32;
 
+  /** What a transaction needs from the consumer of its records. */
+  interface Origin {
+    /** Returns the names and ids of the topic and the subscription. */
+    OpenSession identity();
+
+    void fail(QuorumqException error);
+  }
+
   final Inbox inbox;
 
   /** Is called with the time at which requests should be collected, or 0 for at once. */
   final LongConsumer wakeAt;
 
+  Origin origin;
   int window;
   private int unsent;
   private boolean urgent;
@@ -37,7 +46,7 @@ abstract class Ledger {
 
   final void settle(LeasedRecord record, Settlement action) {
     synchronized (inbox) {
-      if (!record.isUnsettled()) {
+      if (!record.isUnsettled() || record.pledgedTo != null) {
         return;
       }
       if (record.state == LeasedRecord.State.HELD) {

@@ -2,6 +2,7 @@ package io.quorumq.client;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.google.protobuf.ByteString;
 import com.google.protobuf.CodedOutputStream;
 import io.quorumq.v1.Record;
 import java.io.IOException;
@@ -55,6 +56,25 @@ public final class OutgoingRecord {
     return extras.getPriority() != 0
         || extras.getDueCase() != Record.DueCase.DUE_NOT_SET
         || extras.getExpiryCase() != Record.ExpiryCase.EXPIRY_NOT_SET;
+  }
+
+  /** Returns a copy in protocol form. */
+  Record toMessage() {
+    Record.Builder message = extras.toBuilder();
+    if (key != null) {
+      message.setKey(ByteString.copyFrom(key));
+    }
+    if (value != null) {
+      message.setValue(ByteString.copyFrom(value));
+    }
+    return message.build();
+  }
+
+  /** Returns a copy for an exchange, which has no partitions. */
+  Record routed() {
+    Arguments.require(
+        partition == ANY_PARTITION, "a record for an exchange or a named queue has no partition");
+    return toMessage();
   }
 
   /** Returns the size of the serialized Record message. */

@@ -32,7 +32,7 @@ import java.util.function.LongConsumer;
 final class QueueLedger extends Ledger {
   private static final int RANGES_MAX = 5_000;
   private static final int REQUEST_BYTES_MAX = 512 << 10;
-  private static final int PARTITION_IN_FLIGHT_MAX = 8;
+  private static final int PARTITION_IN_FLIGHT_MAX = 32;
 
   /** A node stops reading, heartbeats included, at 1,000 unanswered requests. */
   private static final int IN_FLIGHT_MAX = 900;
@@ -295,8 +295,10 @@ final class QueueLedger extends Ledger {
 
   private void lose(Range range) {
     for (LeasedRecord record : range.records) {
-      // A settlement that followed a failed extension has an outcome of its own.
-      if (!range.action.hasExtend() || record.isUnsettled()) {
+      if (range.action.hasExtend() && record.pledgedTo != null) {
+        record.extension = null; // The commit of its transaction may have ended the lease.
+      } else if (!range.action.hasExtend() || record.isUnsettled()) {
+        // A settlement that followed a failed extension has an outcome of its own.
         lose(record);
       }
     }

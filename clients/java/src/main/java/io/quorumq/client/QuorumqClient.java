@@ -15,10 +15,12 @@ import java.util.stream.Stream;
 public final class QuorumqClient implements AutoCloseable {
   private final Cluster cluster;
   private final Resources resources = new Resources();
+  private final TransactionOwners owners;
   private final AtomicBoolean closed = new AtomicBoolean();
 
   private QuorumqClient(Cluster cluster) {
     this.cluster = cluster;
+    owners = new TransactionOwners(cluster);
   }
 
   /** Connects with the settings of the {@code QUORUMQ_*} environment variables. */
@@ -36,6 +38,16 @@ public final class QuorumqClient implements AutoCloseable {
     return new Admin(cluster, Cluster.TIMEOUT);
   }
 
+  /** Returns the calls for the exchanges, named queues and bindings of the default namespace. */
+  public Routing routing() {
+    return routing("default");
+  }
+
+  /** Returns the calls for the exchanges, named queues and bindings of a namespace. */
+  public Routing routing(String namespace) {
+    return new Routing(cluster, requireNonNull(namespace, "namespace"), Cluster.TIMEOUT);
+  }
+
   /** Returns a builder for a producer that sends to this topic. */
   public RecordProducer.Builder producer(String topic) {
     return new RecordProducer.Builder(cluster, resources, requireNonNull(topic, "topic"));
@@ -51,8 +63,14 @@ public final class QuorumqClient implements AutoCloseable {
     return new RecordConsumer.Builder(cluster, resources, topic, subscription);
   }
 
+  /** Returns a builder for transactions. */
+  public Transaction.Builder transaction() {
+    return new Transaction.Builder(cluster, resources, owners);
+  }
+
   /**
-   * Closes the client's consumers, readers and producers, and then its connections.
+   * Closes the client's consumers, readers and producers, aborts its open transactions, and then
+   * closes its connections.
    *
    * @throws QuorumqException if a record has failed since its producer's last flush
    */

@@ -11,6 +11,7 @@ final class Resources {
   final Set<RecordConsumer> consumers = ConcurrentHashMap.newKeySet();
   final Set<RecordReader> readers = ConcurrentHashMap.newKeySet();
   final Set<RecordProducer> producers = ConcurrentHashMap.newKeySet();
+  final Set<Transaction> transactions = ConcurrentHashMap.newKeySet();
 
   private final Thread exitHook = Loop.daemons("quorumq-exit").newThread(this::flushAtExit);
   private volatile boolean sealed;
@@ -36,6 +37,7 @@ final class Resources {
     consumers.forEach(RecordConsumer::close);
     sealed = true;
     consumers.forEach(RecordConsumer::close);
+    transactions.forEach(Transaction::abort);
     readers.forEach(RecordReader::close);
     RuntimeException failure = null;
     for (RecordProducer producer : producers) {

@@ -24,7 +24,7 @@ import java.util.stream.IntStream;
  * Keeps a consumer's session alive over a succession of Consume streams. It runs on the loop, and
  * all its state is guarded by the monitor of the {@link Inbox}.
  */
-final class Session implements Call.Listener<ConsumeResponse> {
+final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
   private static final long TICK = Time.SECOND / AdaptiveWindow.TICKS_PER_SECOND;
   private static final long SILENCE_MAX = 20 * Time.SECOND;
   private static final long RECENT = 60 * Time.SECOND;
@@ -84,11 +84,23 @@ final class Session implements Call.Listener<ConsumeResponse> {
     stream =
         new StreamLedger(
             inbox, this::wakeAt, cluster.loop, settings.onAssigned(), settings.onRevoked());
+    queue.origin = this;
+    stream.origin = this;
     losses = new LossReporter(name(), opening.getSessionTimeoutMs() * Time.MILLISECOND);
     retries = new Retries(cluster);
     ticker = cluster.loop.repeat(TICK, () -> locked(this::tick));
     cluster.track(opened, () -> opened.completeExceptionally(Errors.closed("the client")));
     cluster.loop.execute(() -> locked(this::connect));
+  }
+
+  @Override
+  public OpenSession identity() {
+    return opening.build();
+  }
+
+  @Override
+  public void fail(QuorumqException error) {
+    locked(() -> end(error));
   }
 
   String name() {

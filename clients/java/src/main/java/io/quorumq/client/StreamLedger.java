@@ -9,6 +9,7 @@ import io.quorumq.v1.OpenSession;
 import io.quorumq.v1.Settlement;
 import java.time.Duration;
 import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Deque;
 import java.util.HashMap;
 import java.util.List;
@@ -19,10 +20,11 @@ import java.util.TreeMap;
 import java.util.function.Consumer;
 import java.util.function.IntConsumer;
 import java.util.function.LongConsumer;
+import java.util.function.Predicate;
 
 /** Tracks the partitions of a stream subscription, and commits each up to its first open record. */
 final class StreamLedger extends Ledger {
-  private static final long RETRY_DELAY_MS = 1_000;
+  static final long RETRY_DELAY_MS = 1_000;
 
   private static final class Assignment {
     final long generation;
@@ -39,6 +41,15 @@ final class StreamLedger extends Ledger {
 
     long everSent;
     long pausedUntil;
+
+    /** What waits for the end of the pause after a rewind, or null. */
+    List<LeasedRecord> withheld;
+
+    /** When the latest retry is due, before which a rewind delivers nothing. */
+    long resumeAt;
+
+    /** Whether a transaction has acknowledged one of its records. */
+    boolean transactional;
 
     /** Whether the node of the current stream has confirmed the assignment. */
     boolean confirmed = true;
@@ -94,7 +105,7 @@ final class StreamLedger extends Ledger {
     }
     for (var records : List.of(assignment.acked, assignment.open)) {
       for (LeasedRecord record : records.values()) {
-        record.inDoubt = record.offset() < assignment.everSent;
+        record.inDoubt |= record.offset() < assignment.everSent;
         inbox.move(record, LeasedRecord.State.LOST);
       }
     }
@@ -114,7 +125,11 @@ final class StreamLedger extends Ledger {
         LeasedRecord record = new LeasedRecord(stored, this, 0, 1, 0, now);
         assignment.open.put(record.offset(), record);
         inbox.track(record);
-        inbox.offer(record, false);
+        if (assignment.withheld == null) {
+          inbox.offer(record, false);
+        } else {
+          assignment.withheld.add(record);
+        }
       }
     }
     assignment.nextOffset = Math.max(assignment.nextOffset, delivery.getNextOffset());
@@ -131,24 +146,86 @@ final class StreamLedger extends Ledger {
       assignment.acked.put(record.offset(), record);
       return;
     }
+    long delayMs = action.getRetry().hasDelayMs() ? action.getRetry().getDelayMs() : RETRY_DELAY_MS;
+    long delay = action.hasRetry() ? delayMs * Time.MILLISECOND : 0;
+    inbox.move(record, LeasedRecord.State.CONFIRMED);
+    if (assignment.transactional) { // The transactions of later records could only wait for it.
+      rewind(record, delay, other -> action.hasRetry() && other == record);
+      return;
+    }
     // The broker knows only positions, so the consumer redelivers the record itself.
     int failures = record.failedAttempts() + (action.hasRetry() ? 1 : 0);
     var again = new LeasedRecord(record, this, 0, record.deliveryCount() + 1, failures, Time.now());
     assignment.open.put(record.offset(), again);
     inbox.track(again);
-    inbox.move(record, LeasedRecord.State.CONFIRMED);
     if (!action.hasRetry()) {
       inbox.offer(again, true);
       return;
     }
-    long delayMs = action.getRetry().hasDelayMs() ? action.getRetry().getDelayMs() : RETRY_DELAY_MS;
+    assignment.resumeAt = Math.max(assignment.resumeAt, Time.now() + delay);
     loop.schedule(
-        delayMs * Time.MILLISECOND,
+        delay,
         () -> {
           synchronized (inbox) {
             inbox.offer(again, true);
           }
         });
+  }
+
+  void markTransactional(int partition) {
+    assignments.get(partition).transactional = true;
+  }
+
+  /** Returns an earlier record that neither is acknowledged nor shares the transaction, or null. */
+  LeasedRecord openBefore(LeasedRecord record) {
+    return assignments.get(record.partition()).open.headMap(record.offset()).values().stream()
+        .filter(earlier -> earlier.pledgedTo != record.pledgedTo)
+        .findFirst()
+        .orElse(null);
+  }
+
+  CommitPosition positionAfter(LeasedRecord record) {
+    return CommitPosition.newBuilder()
+        .setPartition(record.partition())
+        .setGeneration(assignments.get(record.partition()).generation)
+        .setPosition(record.offset() + 1)
+        .build();
+  }
+
+  /**
+   * Pauses a partition, and then delivers it again in order from a record on. The earlier
+   * deliveries of these records are lost.
+   */
+  void rewind(LeasedRecord first, long delay, Predicate<LeasedRecord> hasFailed) {
+    Assignment assignment = assignments.get(first.partition());
+    Map<Long, LeasedRecord> acked = assignment.acked.tailMap(first.offset());
+    assignment.open.putAll(acked);
+    acked.clear();
+    assignment.withheld = new ArrayList<>();
+    for (var entry : assignment.open.tailMap(first.offset()).entrySet()) {
+      LeasedRecord old = entry.getValue();
+      int deliveries = old.deliveryCount() + (old.state == LeasedRecord.State.BUFFERED ? 0 : 1);
+      int failures = old.failedAttempts() + (hasFailed.test(old) ? 1 : 0);
+      var again = new LeasedRecord(old, this, 0, deliveries, failures, Time.now());
+      entry.setValue(again);
+      assignment.withheld.add(again);
+      inbox.track(again);
+      old.inDoubt = false;
+      inbox.move(old, LeasedRecord.State.LOST);
+    }
+    inbox.dropLost();
+    List<LeasedRecord> withheld = assignment.withheld;
+    assignment.resumeAt = Math.max(assignment.resumeAt, Time.now() + delay);
+    loop.schedule(assignment.resumeAt - Time.now(), () -> resume(assignment, withheld));
+  }
+
+  private void resume(Assignment assignment, List<LeasedRecord> withheld) {
+    synchronized (inbox) {
+      if (assignment.withheld == withheld) { // Otherwise, the partition was rewound again.
+        withheld.forEach(record -> inbox.offer(record, false));
+        assignment.withheld = null;
+      }
+    }
   }
 
   @Override
