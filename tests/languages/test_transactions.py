@@ -447,6 +447,6 @@ async def test_each_record_is_copied_once_while_a_node_fails(library_of, languag
     both = [await library_of(language, cluster.servers) for language in 2 * languages]
     async with background(in_parallel(both, scenario)) as copying:
         await halfway.wait()
-        await cluster.kill(1)
+        cluster.kill(1)
         killed.set()
         await copying
