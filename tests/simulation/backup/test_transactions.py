@@ -6,11 +6,12 @@ from random import Random
 import pytest
 
 from node.backup.commit_hold import HOLD_S
+from node.rpc.backup_methods import HOLD_COMMITS
 from node.rpc.errors import RequestRefused
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import TransactionAborted
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.integration.backups import Interruption, produce, pull, values
+from tests.integration.backups import HookedCalls, Interruption, produce, pull, values
 from tests.simulation.backup.harness import drain, is_capture, once, play
 from tests.simulation.cluster import SimCluster
 from tests.simulation.coordinator.harness import (
@@ -166,14 +167,15 @@ async def crash_a_coordinator(scene):
     node.start()
 
 
-async def create_a_participant(scene):
-    await topics(scene.client, "c")
+async def lose_the_hold(scene):
+    """The coordinators forget it before it expires, as after a forced recovery."""
+    request = pb.HoldCommitsRequest(holder=scene.holder, has_coordinators=True)
+    await HookedCalls(scene.client).call(HOLD_COMMITS, request)
+    await asyncio.sleep(1)
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize(
-    "event", [pause_beyond_the_hold, crash_a_coordinator, create_a_participant]
-)
+@pytest.mark.parametrize("event", [pause_beyond_the_hold, crash_a_coordinator, lose_the_hold])
 def test_transactions_that_never_pause_are_restored_whole(event):
     async def scenario(scene):
         await topics(scene.client, "a", "b")
@@ -193,6 +195,8 @@ def test_transactions_that_never_pause_are_restored_whole(event):
         act = once(lambda r: is_late_capture(r) and r.place.topic_id == b_id, lambda: event(scene))
 
         async def hook(request):
+            if is_hold(request):
+                scene.holder = request.holder
             if is_capture(request) and request.place.topic_id == b_id:
                 await asyncio.sleep(0.7)
             await act(request)
