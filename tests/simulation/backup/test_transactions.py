@@ -192,10 +192,16 @@ def test_transactions_that_never_pause_are_restored_whole(event):
                     assert event is crash_a_coordinator
                 await asyncio.sleep(0.3)
 
-        act = once(lambda r: is_late_capture(r) and r.place.topic_id == b_id, lambda: event(scene))
+        async def happen():
+            await event(scene)
+            has_happened.set()
+
+        has_happened = asyncio.Event()
+        act = once(lambda r: is_late_capture(r) and r.place.topic_id == b_id, happen)
 
         async def hook(request):
             if is_hold(request):
+                await asyncio.sleep(0.7)  # Both topics change after their captures.
                 scene.holder = request.holder
             if is_capture(request) and request.place.topic_id == b_id:
                 await asyncio.sleep(0.7)
@@ -207,6 +213,7 @@ def test_transactions_that_never_pause_are_restored_whole(event):
         await scene.create(hook)
         is_done = True
         await sending
+        assert has_happened.is_set()
         assert len(await assert_whole(scene)) > 1
 
     play(scenario, nodes=3 if event is crash_a_coordinator else 1)
