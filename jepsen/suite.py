@@ -37,6 +37,7 @@ SECURE = ("--secure",)
 KAFKA = ("--client", "confluent-kafka")
 # If these overlapped, the cluster would rarely be available and the clients would achieve little.
 THREE_FAULTS, IN_TURN = "partition,kill:leaders,power-loss-all", "--in-turn"
+FOUR_FAULTS = f"pause,{THREE_FAULTS}"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 WORKERS = ("--nodes=3", "--workers=2", "--partitions=6")
@@ -45,7 +46,7 @@ SUITES = {
     "ci": (
         CI_SECONDS,
         (
-            Mix("queue", "kill:leaders", SECURE),
+            Mix("queue,bank", "kill:leaders", SECURE),
             Mix("sqs", "kill:leader,partition", seconds=20),
             Mix(
                 "log,groups,compaction,growth,amqp",
@@ -88,6 +89,8 @@ SUITES = {
             Mix("amqp", "kill,partition", SECURE),
             Mix("log", "kill,partition", FIVE_REPLICAS),
             Mix("keys", "partition,pause"),
+            Mix("bank", FOUR_FAULTS, (IN_TURN,)),
+            Mix("bank", FOUR_FAULTS, (*KAFKA, IN_TURN)),
             Mix(
                 "log,queue",
                 "kill-worker,kill,power-loss,power-loss-all",
