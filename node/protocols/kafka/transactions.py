@@ -2,13 +2,18 @@
 
 Older clients name each partition with AddPartitionsToTxn or AddOffsetsToTxn before they use it.
 Under KIP-890, Produce and TxnOffsetCommit do that themselves, and every EndTxn raises the epoch.
+
+An older client's EndTxn names no transaction. A node that is paused or cut off may forward it after
+the client has repeated it elsewhere and begun the next one. It therefore applies only to the
+transaction that its connection has last joined. If the client does mean a later one, it retries.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from kafka.protocol.producer import transaction as wire
 
@@ -26,12 +31,18 @@ _PARTITIONS_PER_TURN = 100
 _AddedTopic = wire.AddPartitionsToTxnResponse.AddPartitionsToTxnTopicResult
 
 
+class _Joined(NamedTuple):
+    producer: ProducerEpoch
+    number: int
+
+
 class KafkaTransactions(KafkaModule):
     """Works on every node, because the broker forwards each call to its coordinator."""
 
     def __init__(self, parts: KafkaParts) -> None:
         self._writing = parts.api.log_writing
         self._transactions = parts.api.transactions.fenced
+        self._joined: WeakKeyDictionary[asyncio.Future[None], _Joined] = WeakKeyDictionary()
 
     def routes(self) -> Iterable[KafkaRoute]:
         return (
@@ -128,21 +139,29 @@ class KafkaTransactions(KafkaModule):
         names: list[tuple[str, int]],
     ) -> KafkaCode:
         try:
-            await self._transactions.join(transactional_id, producer, names, call.context)
+            ref = await self._transactions.join(transactional_id, producer, names, call.context)
         except RequestRefused as refused:
             return _failure(call, refused)
+        self._joined[call.closed] = _Joined(producer, ref.number)
         return KafkaCode.NONE
 
     async def _end(self, call: KafkaCall, request: Any) -> Any:
+        raises_epoch, joined = call.version >= _FIRST_BUMPING_VERSION, self._joined.get(call.closed)
+        number = 0
+        if not raises_epoch and joined is not None and joined.producer == producer_of(request):
+            number = joined.number
         try:
             producer = await self._transactions.end(
                 request.transactional_id,
                 producer_of(request),
                 call.context,
                 commit=request.committed,
-                raises_epoch=call.version >= _FIRST_BUMPING_VERSION,
+                raises_epoch=raises_epoch,
+                number=number,
             )
         except RequestRefused as refused:
+            if refused.reason == "OPERATION_CONFLICT":
+                self._joined.pop(call.closed, None)
             code = _failure(call, refused)
             return wire.EndTxnResponse(error_code=code, producer_id=-1, producer_epoch=-1)
         return wire.EndTxnResponse(
