@@ -71,10 +71,12 @@ def test_a_commit_settles_deliveries_of_every_kind():
     simulate(scenario, nodes=1)
 
 
-def test_a_full_queue_aborts_everything():
+@pytest.mark.parametrize("overflow", ["reject-publish", "reject-publish-dlx"])
+def test_a_full_queue_aborts_everything(overflow):
     async def scenario(cluster):
         channel = await with_jobs(cluster, b"job")
-        await channel.declare("full", FULL)
+        letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "b"}
+        await channel.declare("full", {**FULL, **letters, "x-overflow": overflow})
         await channel.declare("own", exclusive=True)
         channel.publish("full", b"first")
         await channel.call(m.TxCommit())
@@ -85,8 +87,9 @@ def test_a_full_queue_aborts_everything():
             await channel.call(m.TxCommit())
         assert not channel.pending(m.BasicReturn)
         channel = await channel.client.channel()
-        found = [await drained(channel, queue) for queue in ("in", "a", "own", "full")]
-        assert found == [[b"job"], [], [], [b"first"]]
+        await asyncio.sleep(1)  # A dead letter would have arrived by now.
+        found = [await drained(channel, queue) for queue in ("in", "a", "b", "own", "full")]
+        assert found == [[b"job"], [], [], [], [b"first"]]
 
     simulate(scenario, nodes=1)
 
