@@ -21,9 +21,9 @@ TRANSACTIONS = (
         ),
     ),
     Variant(
-        "successor-skips-markers",
-        "A new coordinator assumes that its predecessor has told the participants its decisions.",
-        (_BANK, "--nemesis=kill:leaders"),
+        "failover-skips-markers",
+        "A commit is not sent by a new coordinator, nor to a partition that is electing a leader.",
+        (_BANK, "--nemesis=kill:leader", "--rate=6000"),
         (
             Change(
                 _DRIVER,
@@ -41,7 +41,8 @@ TRANSACTIONS = (
                 _DRIVER,
                 "        async def tell(group_id: int) -> bool:\n",
                 "        if commit and self._terms.get(key) != local.store.leader_term:\n"
-                "            return True\n\n"
+                "            return True\n"
+                "        remaining = list(filter(self._router.reaches_leader, remaining))\n\n"
                 "        async def tell(group_id: int) -> bool:\n",
             ),
         ),
