@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from statistics import fmean
 from time import perf_counter
@@ -18,6 +19,7 @@ from bench.cluster import ClusterFailed
 from bench.setup import Result, Setup
 from bench.usage import cpu_s, disk_bytes, rss_bytes
 from quorumq import Client
+from quorumq.errors import TransactionAborted
 
 TOPIC = "bench-transaction-memory"
 TRANSACTIONS = 1_000_000
@@ -35,15 +37,16 @@ async def run(setup: Setup) -> Result:
     total = per_tenth * TENTHS
     rss_mb: list[list[float]] = []
     disk_mb: list[list[float]] = []
+    retried: Counter[str] = Counter()
     async with setup.client() as client:
         await client.admin.create_topic(
             TOPIC, partitions=2, replication_factor=setup.replication_factor
         )
-        await _transact(client, iter([1]))  # This creates the coordinators.
+        await _transact(client, iter([1]), retried)  # This creates the coordinators.
         began, nodes_s = perf_counter(), sum(map(cpu_s, pids.values()))
         async with setup.measured() as usage:
             for tenth in range(1, TENTHS + 1):
-                rss_mb.append(await _run_tenth(client, per_tenth, list(pids.values())))
+                rss_mb.append(await _run_tenth(client, per_tenth, list(pids.values()), retried))
                 disk_mb.append([round(disk_bytes(folders[node]) / 1e6, 1) for node in pids])
                 progress = f"{tenth * per_tenth:,} transactions, MB per node"
                 print(f"{progress}: memory {rss_mb[-1]}, disk {disk_mb[-1]}", file=sys.stderr)
@@ -61,6 +64,7 @@ async def run(setup: Setup) -> Result:
             "nodes_cpu_ms_per_transaction": round(1e3 * nodes_s / total, 3),
             "rss_growth": round(max(late / early for early, late in pairs), 3),
             "added_bytes_per_transaction": round(1e6 * added_mb / (total - 2 * per_tenth), 1),
+            "retried": dict(retried),
             "tenths": {"rss_mb": rss_mb, "disk_mb": disk_mb},
             **usage,
         },
@@ -73,12 +77,16 @@ async def run(setup: Setup) -> Result:
     )
 
 
-async def _run_tenth(client: Client, transactions: int, pids: list[int]) -> list[float]:
+async def _run_tenth(
+    client: Client, transactions: int, pids: list[int], retried: Counter[str]
+) -> list[float]:
     """Returns the mean resident memory of each node in MB."""
     numbers = iter(range(transactions))
     samples = []
     async with asyncio.TaskGroup() as group:
-        running = {group.create_task(_transact(client, numbers)) for _ in range(CONCURRENCY)}
+        running = {
+            group.create_task(_transact(client, numbers, retried)) for _ in range(CONCURRENCY)
+        }
         while running:
             _, running = await asyncio.wait(running, timeout=_SAMPLE_S)
             samples.append([rss_bytes(pid) for pid in pids])
@@ -87,14 +95,26 @@ async def _run_tenth(client: Client, transactions: int, pids: list[int]) -> list
     return [round(fmean(of_node) / 1e6, 1) for of_node in zip(*samples, strict=True)]
 
 
-async def _transact(client: Client, numbers: Iterator[int]) -> None:
-    """Commits the transactions with even numbers, and aborts the others."""
+async def _transact(client: Client, numbers: Iterator[int], retried: Counter[str]) -> None:
+    """Repeats the transactions that an overloaded cluster aborts, and counts them by reason."""
     for number in numbers:
-        async with client.transaction() as tx:
-            if number % 2:
-                tx.send(TOPIC, _ABORTED, partition=number // 2 % 2)
-                await tx.flush()  # Otherwise the cluster would never learn of the transaction.
-                await tx.abort()
-            else:
-                tx.send(TOPIC, _COMMITTED, partition=0)
-                tx.send(TOPIC, _COMMITTED, partition=1)
+        while True:
+            try:
+                await _transact_once(client, number)
+                break
+            except TransactionAborted as error:
+                if not error.retriable:
+                    raise
+                retried[error.abort_reason] += 1
+
+
+async def _transact_once(client: Client, number: int) -> None:
+    """Commits a transaction with an even number, and aborts any other."""
+    async with client.transaction() as tx:
+        if number % 2:
+            tx.send(TOPIC, _ABORTED, partition=number // 2 % 2)
+            await tx.flush()  # Otherwise the cluster would never learn of the transaction.
+            await tx.abort()
+        else:
+            tx.send(TOPIC, _COMMITTED, partition=0)
+            tx.send(TOPIC, _COMMITTED, partition=1)
