@@ -78,12 +78,20 @@ class FencedTransactionApi:
         *,
         commit: bool,
         raises_epoch: bool,
+        number: int = 0,
     ) -> ProducerEpoch:
-        """Returns when the decision is durable. The partitions learn it shortly afterwards."""
+        """Returns when the decision is durable. The partitions learn it shortly afterwards.
+
+        With a `number`, this raises OPERATION_CONFLICT if another transaction is open."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             caller = await self._caller(ticket, transactional_id)
             return await self._producers.end(
-                caller, producer, Deadline.of(context), commit=commit, raises_epoch=raises_epoch
+                caller,
+                producer,
+                Deadline.of(context),
+                commit=commit,
+                raises_epoch=raises_epoch,
+                number=number,
             )
 
     async def check_available(self, context: RequestContext) -> None:

@@ -64,10 +64,12 @@ class FencedProducers:
         *,
         commit: bool,
         raises_epoch: bool,
+        number: int,
     ) -> ProducerEpoch:
         """Returns the producer's next epoch once the decision is durable."""
         command = self._command(caller, producer)
         command.decide.commit, command.decide.raises_epoch = commit, raises_epoch
+        command.decide.number = number
         return _producer(await self._coordinators.ask(command, deadline))
 
     async def check_available(self) -> None:

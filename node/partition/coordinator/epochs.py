@@ -95,6 +95,8 @@ def decide(
         if raises_epoch or not is_repeat:
             raise _not_open("the producer has no open transaction")
         return reply(row)
+    if command.decide.number not in (0, row.transaction.number):
+        raise Refusal(errors.REASON_OPERATION_CONFLICT, "another transaction is open")
     if commits and now.holds_commits:
         return reply(row, WAIT)
     if raises_epoch and _needs_id(row, command):
