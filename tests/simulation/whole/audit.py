@@ -25,6 +25,12 @@ async def drain(world):
     while clean_passes < 2:
         waiting, due = set(), []
         for queue in world.layout.queues:
+            # A transaction that its client has left hides the later records until it times out.
+            for one in (await world.client.admin.describe_topic(queue.name)).partitions:
+                due += [
+                    f"those behind {tx.transaction_id} in {queue.name}"
+                    for tx in one.open_transactions
+                ]
             while queue.role != "delay" and await _take(world, queue):
                 clean_passes = 0
             for one in await unsettled(world, queue):
