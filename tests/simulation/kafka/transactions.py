@@ -36,6 +36,11 @@ class Step:
         self._producer, self._request, self._version = producer, request, version
         self._code_in, self._succeeded = code_in, succeeded
 
+    @property
+    def is_repeatable(self):
+        """A second InitProducerId is a new producer, which fences the first."""
+        return not isinstance(self._request, wire.InitProducerIdRequest)
+
     async def send(self, client=None):
         """Only the first success changes the producer's state."""
         try:
