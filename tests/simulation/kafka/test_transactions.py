@@ -166,6 +166,38 @@ def test_only_current_members_stage_offsets():
     run(scenario)
 
 
+@pytest.mark.longer
+def test_a_deposed_group_coordinator_does_not_acknowledge_a_staged_offset():
+    """The next owner has read a stable offset, so the earlier member must not commit."""
+
+    async def scenario(cluster, _client):
+        old, member = coordinator_of(cluster), SimulatedMember(cluster)
+        producer = await opened(cluster)
+        await member.enter()
+        offsets = member.api._coordinator._offsets
+        write, is_held, may_go = offsets.write, asyncio.Event(), asyncio.Event()
+
+        async def delayed(*arguments):
+            is_held.set()
+            await may_go.wait()
+            return await write(*arguments)
+
+        offsets.write, step = delayed, producer.stage(1, claim=member.claim)
+        staging = asyncio.create_task(step.send(cluster.connect(old)))
+        await is_held.wait()
+        await cluster.nodes[old].broker.hand_over_leaderships(within_s=2)
+        await cluster.until(lambda: coordinator_of(cluster) not in (0, old), "a new coordinator")
+        successor = cluster.connect(coordinator_of(cluster))
+        await member.leave()
+        assert await stable_offset(successor) == -1
+        may_go.set()
+        assert await staging == "NOT_COORDINATOR"
+        assert await committed_offset(successor) == "UNSTABLE_OFFSET_COMMIT"
+        assert await step.send(successor) == "UNKNOWN_MEMBER_ID"
+
+    run(scenario, nodes=3)
+
+
 def test_tools_find_and_abort_a_whole_transaction():
     async def mark(client, producer, *, commit):
         entry = WriteTxnMarkersRequest.WritableTxnMarker
@@ -244,7 +276,7 @@ def test_a_transaction_survives_the_failure_of_each_role(is_old):
 
 
 @pytest.mark.longer
-def test_a_transactional_id_needs_a_right_of_its_own(tmp_path):
+def test_rights_and_quotas_apply(tmp_path):
     async def scenario(setup, user):
         denied = "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
         alice = SimulatedProducer(await user("alice", "produce"), "pay-1")
@@ -267,6 +299,11 @@ def test_a_transactional_id_needs_a_right_of_its_own(tmp_path):
             assert (one.error_code == 0) == is_shown
         await succeed(alice.end(commit=True))
         assert await settled_values(bob.client) == [[b"a"]]
+
+        await setup.quota(principal="alice", produce_bytes_per_s=10_000)
+        began = asyncio.get_running_loop().time()
+        await succeed(*(alice.produce(bytes(10_000)) for _ in range(4)))
+        assert asyncio.get_running_loop().time() - began > 1.9
 
         await setup.grant("bob", "produce transactional-id:pay-1")
         await succeed(SimulatedProducer(bob.client, "pay-1").init())
