@@ -405,6 +405,7 @@ const (
 	RecordPresence_RECORD_PRESENCE_STORED      RecordPresence = 1
 	RecordPresence_RECORD_PRESENCE_DELETED     RecordPresence = 2
 	RecordPresence_RECORD_PRESENCE_NOT_WRITTEN RecordPresence = 3
+	RecordPresence_RECORD_PRESENCE_ABORTED     RecordPresence = 4
 )
 
 // Enum value maps for RecordPresence.
@@ -414,12 +415,14 @@ var (
 		1: "RECORD_PRESENCE_STORED",
 		2: "RECORD_PRESENCE_DELETED",
 		3: "RECORD_PRESENCE_NOT_WRITTEN",
+		4: "RECORD_PRESENCE_ABORTED",
 	}
 	RecordPresence_value = map[string]int32{
 		"RECORD_PRESENCE_UNSPECIFIED": 0,
 		"RECORD_PRESENCE_STORED":      1,
 		"RECORD_PRESENCE_DELETED":     2,
 		"RECORD_PRESENCE_NOT_WRITTEN": 3,
+		"RECORD_PRESENCE_ABORTED":     4,
 	}
 )
 
@@ -514,6 +517,8 @@ const (
 	TraceState_TRACE_STATE_NOT_ADDRESSED  TraceState = 9
 	TraceState_TRACE_STATE_BEFORE_START   TraceState = 10
 	TraceState_TRACE_STATE_DELETED        TraceState = 11
+	TraceState_TRACE_STATE_ABORTED        TraceState = 12
+	TraceState_TRACE_STATE_PREPARED       TraceState = 13
 )
 
 // Enum value maps for TraceState.
@@ -531,6 +536,8 @@ var (
 		9:  "TRACE_STATE_NOT_ADDRESSED",
 		10: "TRACE_STATE_BEFORE_START",
 		11: "TRACE_STATE_DELETED",
+		12: "TRACE_STATE_ABORTED",
+		13: "TRACE_STATE_PREPARED",
 	}
 	TraceState_value = map[string]int32{
 		"TRACE_STATE_UNSPECIFIED":    0,
@@ -545,6 +552,8 @@ var (
 		"TRACE_STATE_NOT_ADDRESSED":  9,
 		"TRACE_STATE_BEFORE_START":   10,
 		"TRACE_STATE_DELETED":        11,
+		"TRACE_STATE_ABORTED":        12,
+		"TRACE_STATE_PREPARED":       13,
 	}
 )
 
@@ -591,6 +600,9 @@ const (
 	WaitReason_WAIT_REASON_EXPIRED                       WaitReason = 10
 	WaitReason_WAIT_REASON_IN_LINE                       WaitReason = 11
 	WaitReason_WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE WaitReason = 12
+	WaitReason_WAIT_REASON_IN_TRANSACTION                WaitReason = 13
+	WaitReason_WAIT_REASON_BEHIND_TRANSACTION            WaitReason = 14
+	WaitReason_WAIT_REASON_PREPARED                      WaitReason = 15
 )
 
 // Enum value maps for WaitReason.
@@ -609,6 +621,9 @@ var (
 		10: "WAIT_REASON_EXPIRED",
 		11: "WAIT_REASON_IN_LINE",
 		12: "WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE",
+		13: "WAIT_REASON_IN_TRANSACTION",
+		14: "WAIT_REASON_BEHIND_TRANSACTION",
+		15: "WAIT_REASON_PREPARED",
 	}
 	WaitReason_value = map[string]int32{
 		"WAIT_REASON_UNSPECIFIED":                   0,
@@ -624,6 +639,9 @@ var (
 		"WAIT_REASON_EXPIRED":                       10,
 		"WAIT_REASON_IN_LINE":                       11,
 		"WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE": 12,
+		"WAIT_REASON_IN_TRANSACTION":                13,
+		"WAIT_REASON_BEHIND_TRANSACTION":            14,
+		"WAIT_REASON_PREPARED":                      15,
 	}
 )
 
@@ -1571,12 +1589,14 @@ func (x *PartitionDescription) GetOpenTransactions() []*PartitionTransaction {
 }
 
 type PartitionTransaction struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TransactionId string                 `protobuf:"bytes,1,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
-	FirstOffset   *uint64                `protobuf:"varint,2,opt,name=first_offset,json=firstOffset,proto3,oneof" json:"first_offset,omitempty"`
-	AgeMs         int64                  `protobuf:"varint,3,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	TransactionId   string                 `protobuf:"bytes,1,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
+	FirstOffset     *uint64                `protobuf:"varint,2,opt,name=first_offset,json=firstOffset,proto3,oneof" json:"first_offset,omitempty"`
+	AgeMs           int64                  `protobuf:"varint,3,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	Partition       uint32                 `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"`
+	WithheldRecords uint64                 `protobuf:"varint,5,opt,name=withheld_records,json=withheldRecords,proto3" json:"withheld_records,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PartitionTransaction) Reset() {
@@ -1626,6 +1646,20 @@ func (x *PartitionTransaction) GetFirstOffset() uint64 {
 func (x *PartitionTransaction) GetAgeMs() int64 {
 	if x != nil {
 		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *PartitionTransaction) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *PartitionTransaction) GetWithheldRecords() uint64 {
+	if x != nil {
+		return x.WithheldRecords
 	}
 	return 0
 }
@@ -2534,6 +2568,7 @@ type SubscriptionPartition struct {
 	RetentionDroppedRecords    uint64                 `protobuf:"varint,12,opt,name=retention_dropped_records,json=retentionDroppedRecords,proto3" json:"retention_dropped_records,omitempty"`
 	TtlDroppedRecords          uint64                 `protobuf:"varint,13,opt,name=ttl_dropped_records,json=ttlDroppedRecords,proto3" json:"ttl_dropped_records,omitempty"`
 	AttemptLimitDroppedRecords uint64                 `protobuf:"varint,14,opt,name=attempt_limit_dropped_records,json=attemptLimitDroppedRecords,proto3" json:"attempt_limit_dropped_records,omitempty"`
+	BlockingTransaction        *PartitionTransaction  `protobuf:"bytes,15,opt,name=blocking_transaction,json=blockingTransaction,proto3,oneof" json:"blocking_transaction,omitempty"`
 	unknownFields              protoimpl.UnknownFields
 	sizeCache                  protoimpl.SizeCache
 }
@@ -2664,6 +2699,13 @@ func (x *SubscriptionPartition) GetAttemptLimitDroppedRecords() uint64 {
 		return x.AttemptLimitDroppedRecords
 	}
 	return 0
+}
+
+func (x *SubscriptionPartition) GetBlockingTransaction() *PartitionTransaction {
+	if x != nil {
+		return x.BlockingTransaction
+	}
+	return nil
 }
 
 type DescribeSubscriptionResponse struct {
@@ -8679,6 +8721,7 @@ type RecordTrace struct {
 	OmittedSubscriptions uint32                 `protobuf:"varint,11,opt,name=omitted_subscriptions,json=omittedSubscriptions,proto3" json:"omitted_subscriptions,omitempty"`
 	Notes                []string               `protobuf:"bytes,12,rep,name=notes,proto3" json:"notes,omitempty"`
 	IsPartial            bool                   `protobuf:"varint,13,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
+	Waits                []*TraceWait           `protobuf:"bytes,14,rep,name=waits,proto3" json:"waits,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -8802,6 +8845,13 @@ func (x *RecordTrace) GetIsPartial() bool {
 		return x.IsPartial
 	}
 	return false
+}
+
+func (x *RecordTrace) GetWaits() []*TraceWait {
+	if x != nil {
+		return x.Waits
+	}
+	return nil
 }
 
 type TracedProducer struct {
@@ -9014,6 +9064,7 @@ type TraceWait struct {
 	Message       string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	UntilMs       *int64                 `protobuf:"varint,3,opt,name=until_ms,json=untilMs,proto3,oneof" json:"until_ms,omitempty"`
 	BehindOffset  *uint64                `protobuf:"varint,4,opt,name=behind_offset,json=behindOffset,proto3,oneof" json:"behind_offset,omitempty"`
+	TransactionId *string                `protobuf:"bytes,5,opt,name=transaction_id,json=transactionId,proto3,oneof" json:"transaction_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9074,6 +9125,13 @@ func (x *TraceWait) GetBehindOffset() uint64 {
 		return *x.BehindOffset
 	}
 	return 0
+}
+
+func (x *TraceWait) GetTransactionId() string {
+	if x != nil && x.TransactionId != nil {
+		return *x.TransactionId
+	}
+	return ""
 }
 
 type TracedAttempt struct {
@@ -9781,6 +9839,8 @@ type TopicStatistics struct {
 	IsDeadLetterTopic         bool                   `protobuf:"varint,9,opt,name=is_dead_letter_topic,json=isDeadLetterTopic,proto3" json:"is_dead_letter_topic,omitempty"`
 	DeadLetterRecords         uint64                 `protobuf:"varint,10,opt,name=dead_letter_records,json=deadLetterRecords,proto3" json:"dead_letter_records,omitempty"`
 	IsDelayTarget             bool                   `protobuf:"varint,11,opt,name=is_delay_target,json=isDelayTarget,proto3" json:"is_delay_target,omitempty"`
+	WithheldRecords           uint64                 `protobuf:"varint,12,opt,name=withheld_records,json=withheldRecords,proto3" json:"withheld_records,omitempty"`
+	BlockingTransaction       *PartitionTransaction  `protobuf:"bytes,13,opt,name=blocking_transaction,json=blockingTransaction,proto3,oneof" json:"blocking_transaction,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -9890,6 +9950,20 @@ func (x *TopicStatistics) GetIsDelayTarget() bool {
 		return x.IsDelayTarget
 	}
 	return false
+}
+
+func (x *TopicStatistics) GetWithheldRecords() uint64 {
+	if x != nil {
+		return x.WithheldRecords
+	}
+	return 0
+}
+
+func (x *TopicStatistics) GetBlockingTransaction() *PartitionTransaction {
+	if x != nil {
+		return x.BlockingTransaction
+	}
+	return nil
 }
 
 type SubscriptionStatistics struct {
@@ -10399,11 +10473,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_leaderB\b\n" +
 	"\x06_errorB\x12\n" +
 	"\x10_recovered_at_msB\x10\n" +
-	"\x0e_stable_offset\"\x8d\x01\n" +
+	"\x0e_stable_offset\"\xd6\x01\n" +
 	"\x14PartitionTransaction\x12%\n" +
 	"\x0etransaction_id\x18\x01 \x01(\tR\rtransactionId\x12&\n" +
 	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12\x15\n" +
-	"\x06age_ms\x18\x03 \x01(\x03R\x05ageMsB\x0f\n" +
+	"\x06age_ms\x18\x03 \x01(\x03R\x05ageMs\x12\x1c\n" +
+	"\tpartition\x18\x04 \x01(\rR\tpartition\x12)\n" +
+	"\x10withheld_records\x18\x05 \x01(\x04R\x0fwithheldRecordsB\x0f\n" +
 	"\r_first_offset\"\xac\x01\n" +
 	"\x15DescribeTopicResponse\x12+\n" +
 	"\x05topic\x18\x01 \x01(\v2\x15.quorumq.v1.TopicInfoR\x05topic\x12@\n" +
@@ -10509,7 +10585,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12\x18\n" +
 	"\arefresh\x18\x05 \x01(\bR\arefresh\x12!\n" +
 	"\faccept_stale\x18\x06 \x01(\bR\vacceptStaleB\x12\n" +
-	"\x10_subscription_id\"\xf8\x04\n" +
+	"\x10_subscription_id\"\xeb\x05\n" +
 	"\x15SubscriptionPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1b\n" +
 	"\tack_floor\x18\x02 \x01(\x04R\backFloor\x12'\n" +
@@ -10529,8 +10605,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"nextOffset\x12:\n" +
 	"\x19retention_dropped_records\x18\f \x01(\x04R\x17retentionDroppedRecords\x12.\n" +
 	"\x13ttl_dropped_records\x18\r \x01(\x04R\x11ttlDroppedRecords\x12A\n" +
-	"\x1dattempt_limit_dropped_records\x18\x0e \x01(\x04R\x1aattemptLimitDroppedRecordsB\b\n" +
-	"\x06_error\"\xa3\x01\n" +
+	"\x1dattempt_limit_dropped_records\x18\x0e \x01(\x04R\x1aattemptLimitDroppedRecords\x12X\n" +
+	"\x14blocking_transaction\x18\x0f \x01(\v2 .quorumq.v1.PartitionTransactionH\x01R\x13blockingTransaction\x88\x01\x01B\b\n" +
+	"\x06_errorB\x17\n" +
+	"\x15_blocking_transaction\"\xa3\x01\n" +
 	"\x1cDescribeSubscriptionResponse\x12@\n" +
 	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\x12A\n" +
 	"\n" +
@@ -11103,7 +11181,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\toriginals\x18\x02 \x03(\v2\x17.quorumq.v1.RecordTraceR\toriginals\x122\n" +
 	"\ascanned\x18\x03 \x03(\v2\x18.quorumq.v1.ScannedRangeR\ascanned\x12&\n" +
 	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x12*\n" +
-	"\x11from_dedup_window\x18\x05 \x01(\bR\x0ffromDedupWindow\"\xe4\x04\n" +
+	"\x11from_dedup_window\x18\x05 \x01(\bR\x0ffromDedupWindow\"\x91\x05\n" +
 	"\vRecordTrace\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
@@ -11120,7 +11198,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15omitted_subscriptions\x18\v \x01(\rR\x14omittedSubscriptions\x12\x14\n" +
 	"\x05notes\x18\f \x03(\tR\x05notes\x12\x1d\n" +
 	"\n" +
-	"is_partial\x18\r \x01(\bR\tisPartialB\t\n" +
+	"is_partial\x18\r \x01(\bR\tisPartial\x12+\n" +
+	"\x05waits\x18\x0e \x03(\v2\x15.quorumq.v1.TraceWaitR\x05waitsB\t\n" +
 	"\a_recordB\x0e\n" +
 	"\f_value_bytesB\v\n" +
 	"\t_producerB\t\n" +
@@ -11143,14 +11222,16 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1c.quorumq.v1.SubscriptionKindR\x04kind\x129\n" +
 	"\n" +
 	"deliveries\x18\x03 \x03(\v2\x19.quorumq.v1.DeliveryTraceR\n" +
-	"deliveries\"\xbe\x01\n" +
+	"deliveries\"\xfd\x01\n" +
 	"\tTraceWait\x12.\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x16.quorumq.v1.WaitReasonR\x06reason\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1e\n" +
 	"\buntil_ms\x18\x03 \x01(\x03H\x00R\auntilMs\x88\x01\x01\x12(\n" +
-	"\rbehind_offset\x18\x04 \x01(\x04H\x01R\fbehindOffset\x88\x01\x01B\v\n" +
+	"\rbehind_offset\x18\x04 \x01(\x04H\x01R\fbehindOffset\x88\x01\x01\x12*\n" +
+	"\x0etransaction_id\x18\x05 \x01(\tH\x02R\rtransactionId\x88\x01\x01B\v\n" +
 	"\t_until_msB\x10\n" +
-	"\x0e_behind_offset\"<\n" +
+	"\x0e_behind_offsetB\x11\n" +
+	"\x0f_transaction_id\"<\n" +
 	"\rTracedAttempt\x12\x13\n" +
 	"\x05at_ms\x18\x01 \x01(\x03R\x04atMs\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xa6\x01\n" +
@@ -11232,7 +11313,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"D\n" +
 	"\x0fUnreachableNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\xe5\x03\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\x83\x05\n" +
 	"\x0fTopicStatistics\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -11247,7 +11328,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x14is_dead_letter_topic\x18\t \x01(\bR\x11isDeadLetterTopic\x12.\n" +
 	"\x13dead_letter_records\x18\n" +
 	" \x01(\x04R\x11deadLetterRecords\x12&\n" +
-	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\"\xc0\x05\n" +
+	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\x12)\n" +
+	"\x10withheld_records\x18\f \x01(\x04R\x0fwithheldRecords\x12X\n" +
+	"\x14blocking_transaction\x18\r \x01(\v2 .quorumq.v1.PartitionTransactionH\x00R\x13blockingTransaction\x88\x01\x01B\x17\n" +
+	"\x15_blocking_transaction\"\xc0\x05\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -11330,17 +11414,18 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x17OPERATION_STATE_RUNNING\x10\x01\x12\x1d\n" +
 	"\x19OPERATION_STATE_SUCCEEDED\x10\x02\x12\x1a\n" +
 	"\x16OPERATION_STATE_FAILED\x10\x03\x12\x1d\n" +
-	"\x19OPERATION_STATE_CANCELLED\x10\x04*\x8b\x01\n" +
+	"\x19OPERATION_STATE_CANCELLED\x10\x04*\xa8\x01\n" +
 	"\x0eRecordPresence\x12\x1f\n" +
 	"\x1bRECORD_PRESENCE_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16RECORD_PRESENCE_STORED\x10\x01\x12\x1b\n" +
 	"\x17RECORD_PRESENCE_DELETED\x10\x02\x12\x1f\n" +
-	"\x1bRECORD_PRESENCE_NOT_WRITTEN\x10\x03*_\n" +
+	"\x1bRECORD_PRESENCE_NOT_WRITTEN\x10\x03\x12\x1b\n" +
+	"\x17RECORD_PRESENCE_ABORTED\x10\x04*_\n" +
 	"\n" +
 	"OriginKind\x12\x1b\n" +
 	"\x17ORIGIN_KIND_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17ORIGIN_KIND_DEAD_LETTER\x10\x01\x12\x17\n" +
-	"\x13ORIGIN_KIND_REDRIVE\x10\x02*\xd8\x02\n" +
+	"\x13ORIGIN_KIND_REDRIVE\x10\x02*\x8b\x03\n" +
 	"\n" +
 	"TraceState\x12\x1b\n" +
 	"\x17TRACE_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -11355,7 +11440,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x19TRACE_STATE_NOT_ADDRESSED\x10\t\x12\x1c\n" +
 	"\x18TRACE_STATE_BEFORE_START\x10\n" +
 	"\x12\x17\n" +
-	"\x13TRACE_STATE_DELETED\x10\v*\x9a\x03\n" +
+	"\x13TRACE_STATE_DELETED\x10\v\x12\x17\n" +
+	"\x13TRACE_STATE_ABORTED\x10\f\x12\x18\n" +
+	"\x14TRACE_STATE_PREPARED\x10\r*\xf8\x03\n" +
 	"\n" +
 	"WaitReason\x12\x1b\n" +
 	"\x17WAIT_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -11371,7 +11458,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13WAIT_REASON_EXPIRED\x10\n" +
 	"\x12\x17\n" +
 	"\x13WAIT_REASON_IN_LINE\x10\v\x12-\n" +
-	")WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE\x10\f2\xeb\x1c\n" +
+	")WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE\x10\f\x12\x1e\n" +
+	"\x1aWAIT_REASON_IN_TRANSACTION\x10\r\x12\"\n" +
+	"\x1eWAIT_REASON_BEHIND_TRANSACTION\x10\x0e\x12\x18\n" +
+	"\x14WAIT_REASON_PREPARED\x10\x0f2\xeb\x1c\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -11636,202 +11726,205 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	145, // 23: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	27,  // 24: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	147, // 25: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	27,  // 26: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	35,  // 27: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	27,  // 28: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	41,  // 29: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	35,  // 30: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	147, // 31: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	39,  // 32: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	39,  // 33: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	40,  // 34: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	42,  // 35: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	146, // 36: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	49,  // 37: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	147, // 38: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	150, // 39: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	48,  // 40: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	50,  // 41: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	146, // 42: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	149, // 43: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	52,  // 44: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	151, // 45: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	147, // 46: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	54,  // 47: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	152, // 48: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	58,  // 49: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	58,  // 50: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	62,  // 51: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	153, // 52: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	65,  // 53: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	67,  // 54: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	71,  // 55: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	149, // 56: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	149, // 57: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	75,  // 58: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	154, // 59: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	3,   // 60: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	149, // 61: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
-	3,   // 62: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	152, // 63: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	81,  // 64: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	83,  // 65: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	155, // 66: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	85,  // 67: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	88,  // 68: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	58,  // 69: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	108, // 70: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	4,   // 71: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	140, // 72: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	92,  // 73: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	4,   // 74: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	156, // 75: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	146, // 76: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	91,  // 77: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	94,  // 78: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	93,  // 79: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	157, // 80: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	158, // 81: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	108, // 82: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 83: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 84: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 85: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	146, // 86: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	146, // 87: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 88: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 89: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	147, // 90: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	108, // 91: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 92: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 93: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	147, // 94: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	58,  // 95: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	117, // 96: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	115, // 97: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	119, // 98: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	122, // 99: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	122, // 100: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	115, // 101: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 102: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	152, // 103: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	123, // 104: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	124, // 105: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	125, // 106: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	8,   // 107: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 108: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	130, // 109: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 110: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	58,  // 111: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 112: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	126, // 113: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	128, // 114: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	127, // 115: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	129, // 116: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	141, // 117: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	142, // 118: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	132, // 119: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	132, // 120: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	132, // 121: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	134, // 122: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	143, // 123: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	144, // 124: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	2,   // 125: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	133, // 126: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	135, // 127: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	136, // 128: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	137, // 129: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	138, // 130: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 131: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 132: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 133: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 134: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	24,  // 135: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	28,  // 136: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	30,  // 137: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	32,  // 138: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	34,  // 139: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	37,  // 140: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	43,  // 141: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	45,  // 142: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	47,  // 143: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	53,  // 144: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	56,  // 145: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	59,  // 146: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	61,  // 147: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	64,  // 148: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	68,  // 149: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	70,  // 150: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	73,  // 151: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	76,  // 152: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	78,  // 153: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	80,  // 154: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	84,  // 155: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	87,  // 156: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	116, // 157: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	120, // 158: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	131, // 159: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	159, // 160: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	160, // 161: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	161, // 162: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	162, // 163: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	90,  // 164: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	96,  // 165: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	98,  // 166: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	100, // 167: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	102, // 168: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	104, // 169: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	106, // 170: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	109, // 171: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	111, // 172: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	113, // 173: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 174: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 175: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 176: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	23,  // 177: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	25,  // 178: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	29,  // 179: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	31,  // 180: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	33,  // 181: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	36,  // 182: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	38,  // 183: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	44,  // 184: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	46,  // 185: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	51,  // 186: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	55,  // 187: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	57,  // 188: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	60,  // 189: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	63,  // 190: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	66,  // 191: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	69,  // 192: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	72,  // 193: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	74,  // 194: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	77,  // 195: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	79,  // 196: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	82,  // 197: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	86,  // 198: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	89,  // 199: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	118, // 200: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	121, // 201: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	139, // 202: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	163, // 203: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	164, // 204: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	165, // 205: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	166, // 206: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	95,  // 207: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	97,  // 208: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	99,  // 209: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	101, // 210: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	103, // 211: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	105, // 212: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	107, // 213: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	110, // 214: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	112, // 215: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	114, // 216: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	174, // [174:217] is the sub-list for method output_type
-	131, // [131:174] is the sub-list for method input_type
-	131, // [131:131] is the sub-list for extension type_name
-	131, // [131:131] is the sub-list for extension extendee
-	0,   // [0:131] is the sub-list for field type_name
+	22,  // 26: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	27,  // 27: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	35,  // 28: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	27,  // 29: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	41,  // 30: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	35,  // 31: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	147, // 32: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	39,  // 33: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	39,  // 34: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	40,  // 35: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	42,  // 36: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	146, // 37: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	49,  // 38: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	147, // 39: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	150, // 40: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	48,  // 41: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	50,  // 42: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	146, // 43: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	149, // 44: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	52,  // 45: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	151, // 46: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	147, // 47: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	54,  // 48: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	152, // 49: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	58,  // 50: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	58,  // 51: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	62,  // 52: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	153, // 53: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	65,  // 54: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	67,  // 55: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	71,  // 56: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	149, // 57: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	149, // 58: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	75,  // 59: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	154, // 60: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	3,   // 61: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	149, // 62: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	3,   // 63: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	152, // 64: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	81,  // 65: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	83,  // 66: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	155, // 67: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	85,  // 68: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	88,  // 69: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	58,  // 70: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	108, // 71: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	4,   // 72: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	140, // 73: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	92,  // 74: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	4,   // 75: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	156, // 76: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	146, // 77: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	91,  // 78: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	94,  // 79: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	93,  // 80: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	157, // 81: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	158, // 82: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	108, // 83: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 84: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 85: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 86: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	146, // 87: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	146, // 88: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	5,   // 89: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	6,   // 90: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	147, // 91: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	108, // 92: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 93: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	108, // 94: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	147, // 95: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	58,  // 96: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	117, // 97: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	115, // 98: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	119, // 99: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	122, // 100: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	122, // 101: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	115, // 102: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 103: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	152, // 104: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	123, // 105: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	124, // 106: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	125, // 107: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	126, // 108: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	8,   // 109: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 110: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	130, // 111: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 112: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	58,  // 113: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 114: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	126, // 115: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	128, // 116: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	127, // 117: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	129, // 118: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	141, // 119: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	142, // 120: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	132, // 121: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	132, // 122: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	132, // 123: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	134, // 124: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	143, // 125: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	144, // 126: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	22,  // 127: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	2,   // 128: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	133, // 129: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	135, // 130: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	136, // 131: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	137, // 132: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	138, // 133: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	13,  // 134: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 135: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 136: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 137: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	24,  // 138: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	28,  // 139: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	30,  // 140: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	32,  // 141: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	34,  // 142: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	37,  // 143: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	43,  // 144: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	45,  // 145: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	47,  // 146: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	53,  // 147: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	56,  // 148: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	59,  // 149: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	61,  // 150: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	64,  // 151: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	68,  // 152: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	70,  // 153: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	73,  // 154: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	76,  // 155: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	78,  // 156: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	80,  // 157: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	84,  // 158: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	87,  // 159: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	116, // 160: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	120, // 161: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	131, // 162: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	159, // 163: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	160, // 164: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	161, // 165: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	162, // 166: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	90,  // 167: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	96,  // 168: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	98,  // 169: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	100, // 170: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	102, // 171: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	104, // 172: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	106, // 173: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	109, // 174: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	111, // 175: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	113, // 176: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 177: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 178: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 179: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	23,  // 180: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	25,  // 181: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	29,  // 182: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	31,  // 183: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	33,  // 184: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	36,  // 185: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	38,  // 186: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	44,  // 187: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	46,  // 188: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	51,  // 189: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	55,  // 190: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	57,  // 191: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	60,  // 192: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	63,  // 193: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	66,  // 194: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	69,  // 195: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	72,  // 196: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	74,  // 197: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	77,  // 198: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	79,  // 199: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	82,  // 200: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	86,  // 201: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	89,  // 202: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	118, // 203: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	121, // 204: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	139, // 205: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	163, // 206: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	164, // 207: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	165, // 208: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	166, // 209: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	95,  // 210: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	97,  // 211: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	99,  // 212: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	101, // 213: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	103, // 214: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	105, // 215: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	107, // 216: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	110, // 217: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	112, // 218: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	114, // 219: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	177, // [177:220] is the sub-list for method output_type
+	134, // [134:177] is the sub-list for method input_type
+	134, // [134:134] is the sub-list for extension type_name
+	134, // [134:134] is the sub-list for extension extendee
+	0,   // [0:134] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -11902,6 +11995,7 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[117].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[119].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[125].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

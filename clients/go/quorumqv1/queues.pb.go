@@ -545,6 +545,8 @@ type QueueInfo struct {
 	LastRefusal            *string                `protobuf:"bytes,13,opt,name=last_refusal,json=lastRefusal,proto3,oneof" json:"last_refusal,omitempty"`
 	LastRefusedAtMs        *int64                 `protobuf:"varint,14,opt,name=last_refused_at_ms,json=lastRefusedAtMs,proto3,oneof" json:"last_refused_at_ms,omitempty"`
 	Activity               *QueueActivity         `protobuf:"bytes,15,opt,name=activity,proto3,oneof" json:"activity,omitempty"`
+	WithheldMessages       *uint64                `protobuf:"varint,16,opt,name=withheld_messages,json=withheldMessages,proto3,oneof" json:"withheld_messages,omitempty"`
+	BlockingTransactionId  *string                `protobuf:"bytes,17,opt,name=blocking_transaction_id,json=blockingTransactionId,proto3,oneof" json:"blocking_transaction_id,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -682,6 +684,20 @@ func (x *QueueInfo) GetActivity() *QueueActivity {
 		return x.Activity
 	}
 	return nil
+}
+
+func (x *QueueInfo) GetWithheldMessages() uint64 {
+	if x != nil && x.WithheldMessages != nil {
+		return *x.WithheldMessages
+	}
+	return 0
+}
+
+func (x *QueueInfo) GetBlockingTransactionId() string {
+	if x != nil && x.BlockingTransactionId != nil {
+		return *x.BlockingTransactionId
+	}
+	return ""
 }
 
 type QueueActivity struct {
@@ -1451,7 +1467,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\xcf\x06\n" +
+	"routingKey\"\xf0\a\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1468,7 +1484,10 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x10refused_messages\x18\f \x01(\x04H\x06R\x0frefusedMessages\x88\x01\x01\x12&\n" +
 	"\flast_refusal\x18\r \x01(\tH\aR\vlastRefusal\x88\x01\x01\x120\n" +
 	"\x12last_refused_at_ms\x18\x0e \x01(\x03H\bR\x0flastRefusedAtMs\x88\x01\x01\x12:\n" +
-	"\bactivity\x18\x0f \x01(\v2\x19.quorumq.v1.QueueActivityH\tR\bactivity\x88\x01\x01B\x11\n" +
+	"\bactivity\x18\x0f \x01(\v2\x19.quorumq.v1.QueueActivityH\tR\bactivity\x88\x01\x01\x120\n" +
+	"\x11withheld_messages\x18\x10 \x01(\x04H\n" +
+	"R\x10withheldMessages\x88\x01\x01\x12;\n" +
+	"\x17blocking_transaction_id\x18\x11 \x01(\tH\vR\x15blockingTransactionId\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
@@ -1479,7 +1498,9 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x11_refused_messagesB\x0f\n" +
 	"\r_last_refusalB\x15\n" +
 	"\x13_last_refused_at_msB\v\n" +
-	"\t_activity\"\xbd\x01\n" +
+	"\t_activityB\x14\n" +
+	"\x12_withheld_messagesB\x1a\n" +
+	"\x18_blocking_transaction_id\"\xbd\x01\n" +
 	"\rQueueActivity\x126\n" +
 	"\tpublished\x18\x01 \x01(\v2\x18.quorumq.v1.MessageMeterR\tpublished\x126\n" +
 	"\tdelivered\x18\x02 \x01(\v2\x18.quorumq.v1.MessageMeterR\tdelivered\x12<\n" +

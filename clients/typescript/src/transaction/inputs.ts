@@ -124,7 +124,7 @@ function acksOf(ledger: Ledger, records: HeldRecord[]): AckRequest[] {
 
 async function positionsAfter(ledger: StreamLedger, records: HeldRecord[], deadline: number, signal: AbortSignal) {
   const last = [...new Map(records.map((record) => [record.arrival.batch.partition, record])).values()];
-  for (let earlier; (earlier = last.map((record) => ledger.openBefore(record)).find(Boolean)); checkHeld(records)) {
+  for (let earlier; (earlier = last.map((record) => ledger.openBefore(record)).find(Boolean));) {
     if (earlier.state === "buffered") {
       ledger.rewind(earlier, 0); // It was retried, and this worker may be the only one that could process it.
     } else if (now() < deadline) {
@@ -133,6 +133,7 @@ async function positionsAfter(ledger: StreamLedger, records: HeldRecord[], deadl
       if (!earlier.pledgedTo) ledger.rewind(earlier, RETRY_DELAY_MS); // The program may have dropped it.
       throw failure("TRANSACTION_TIMED_OUT", `${place(earlier)}: this earlier record was not acknowledged in time`);
     }
+    checkHeld(records);
   }
   const positions = last.map((record) => ledger.positionAfter(record));
   return create(CommitRequestSchema, { ...ledger.host.identity(), positions });

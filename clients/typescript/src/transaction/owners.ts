@@ -31,8 +31,9 @@ export class Owners {
     const key = `${namespace}/${transactionalId}`;
     const owner = this.#named.get(key) ?? { number: 0n };
     this.#named.set(key, owner);
-    for (const deadline = now() + timeoutMs; owner.isBusy; await this.#released.wait(signal, deadline - now())) {
+    for (const deadline = now() + timeoutMs; owner.isBusy;) {
       if (now() >= deadline) throw failure("TIMEOUT", `the previous transaction of ${key} has not ended`);
+      await this.#released.wait(signal, deadline - now());
     }
     if (owner.fenced) throw owner.fenced;
     owner.isBusy = true;

@@ -42,7 +42,8 @@ export class StepBuffer {
     const size = this.#count(sizeOf(record));
     let entries = this.#open.get(topic);
     // The node may choose a partition that other records name. Mixing the two kinds of entry would then reorder them.
-    if (entries?.has(undefined) !== (partition === undefined)) this.#open.set(topic, (entries = new Map()));
+    if (entries?.has(undefined) !== (partition === undefined))
+      this.#open.set(topic, (entries = new Map<number | undefined, Entry>()));
     let entry = entries.get(partition);
     if (!entry) {
       entries.set(partition, (entry = { topic, partition, records: [] }));

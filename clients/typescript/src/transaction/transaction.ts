@@ -238,13 +238,19 @@ export class Transaction implements AsyncDisposable {
       if (this.#buffer.isFull) await this.#step(this.#takeBuffer());
       if (this.#failure) return;
     }
-    if (this.#steps === 0 && this.#buffer.isEmpty && inputs.positions.length === 0) return this.#end(undefined, false);
+    if (this.#steps === 0 && this.#buffer.isEmpty && inputs.positions.length === 0) {
+      this.#end(undefined, false);
+      return;
+    }
     const last = await this.#prepare(this.#takeBuffer());
     if (last instanceof QuorumqError) return this.#fail(last);
     const request = { ...last, positions: inputs.positions, end: TransactionEnd.COMMIT };
     const giveUpAt = now() + REPEATABLE_MS;
     const answer = await this.#call(request, commitTimeoutMs, signal);
-    if (!(answer instanceof QuorumqError)) return this.#committed(answer);
+    if (!(answer instanceof QuorumqError)) {
+      this.#committed(answer);
+      return;
+    }
     if (answer.outcomeKnown || answer instanceof TransactionAbortedError) return this.#fail(answer);
     if (!isTransient(answer) && (await this.#inquire(answer))) return;
     const message = `the transaction may have committed: ${answer.reason}: ${answer.message}`;

@@ -142,6 +142,13 @@ final class Errors {
       case "TRANSACTION_ABORTED" -> new TransactionAbortedException(details);
       case "ALREADY_EXISTS" -> new AlreadyExistsException(reason, details);
       case "OFFSET_OUT_OF_RANGE" -> new OffsetOutOfRangeException(reason, details);
+      default -> refusal(reason, details);
+    };
+  }
+
+  /** Covers the reasons that concern the request or its caller, and those without a class. */
+  private static QuorumqException refusal(String reason, Error details) {
+    return switch (reason) {
       case "RECORD_TOO_LARGE",
           "BATCH_TOO_LARGE",
           "MALFORMED_BATCH",

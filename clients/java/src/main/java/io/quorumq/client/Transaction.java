@@ -269,6 +269,10 @@ public final class Transaction implements AutoCloseable {
   }
 
   private void sendCommit() {
+    if (Thread.currentThread().isInterrupted()) {
+      abort();
+      throw Time.interrupted();
+    }
     TransactionInputs.Collected all = orAbort(() -> inputs.collect(Time.after(timeout)));
     for (AckRequest ack : all.acks()) {
       add(() -> buffer.addAck(ack));
