@@ -1,8 +1,8 @@
 """transaction-memory: a million native transactions, half of them aborted, to find what grows.
 
-A committed transaction writes to both partitions of a topic with default retention. An aborted one
-stores a record in one of them first, so aborted and committed records alternate in the log. Memory
-and disk are sampled in each tenth of the run, and the last tenth is compared with the second. The
+Each stores a record in a topic with default retention, so aborted and committed records alternate
+in its log. One commit in five also writes to a second partition, which takes two phases. Memory and
+disk are sampled in each tenth of the run, and the last tenth is compared with the second. The
 scenario's settings in bench/targets.py shrink the caches, whose filling would hide a leak.
 """
 
@@ -23,8 +23,9 @@ from quorumq.errors import TransactionAborted
 
 TOPIC = "bench-transaction-memory"
 TRANSACTIONS = 1_000_000
-CONCURRENCY = 256
+CONCURRENCY = 64
 TENTHS = 10
+_CYCLE, _RECORDS_PER_CYCLE = 10, 6  # transactions, and the records that they commit
 _COMMITTED, _ABORTED = b"committed", b"aborted"
 _SAMPLE_S = 0.5
 
@@ -33,7 +34,7 @@ async def run(setup: Setup) -> Result:
     pids, folders = setup.cluster.pids, setup.cluster.data_dirs
     if not pids:
         raise ClusterFailed("the processes of an external cluster cannot be measured")
-    per_tenth = 2 * max(1, round(TRANSACTIONS * setup.scale / TENTHS / 2))
+    per_tenth = _CYCLE * max(1, round(TRANSACTIONS * setup.scale / TENTHS / _CYCLE))
     total = per_tenth * TENTHS
     rss_mb: list[list[float]] = []
     disk_mb: list[list[float]] = []
@@ -73,7 +74,7 @@ async def run(setup: Setup) -> Result:
             "concurrency": CONCURRENCY,
             "replication_factor": setup.replication_factor,
         },
-        failures=aborted + abs(committed - total),
+        failures=aborted + abs(committed - total // _CYCLE * _RECORDS_PER_CYCLE),
     )
 
 
@@ -112,9 +113,10 @@ async def _transact_once(client: Client, number: int) -> None:
     """Commits a transaction with an even number, and aborts any other."""
     async with client.transaction() as tx:
         if number % 2:
-            tx.send(TOPIC, _ABORTED, partition=number // 2 % 2)
+            tx.send(TOPIC, _ABORTED, partition=0)
             await tx.flush()  # Otherwise the cluster would never learn of the transaction.
             await tx.abort()
         else:
             tx.send(TOPIC, _COMMITTED, partition=0)
-            tx.send(TOPIC, _COMMITTED, partition=1)
+            if number % _CYCLE == 0:
+                tx.send(TOPIC, _COMMITTED, partition=1)

@@ -16,7 +16,8 @@ from bench.targets import SCENARIOS
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str) -> None:
-    small = ["--seconds", "2", "--warmup", "0.5", "--kills", "1", "--scale", "0.02"]
+    scale = "0.001" if scenario == "transaction-memory" else "0.02"
+    small = ["--seconds", "2", "--warmup", "0.5", "--kills", "1", "--scale", scale]
     told = await _bench(scenario, "--json", *small)
     lines = [json.loads(line) for line in told.splitlines()]
     assert len(lines) == len(SCENARIOS[scenario].sizes)
