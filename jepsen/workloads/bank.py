@@ -33,8 +33,14 @@ from jepsen.workloads.workload import KAFKA, NotDone, ProcessEnded, Workload, re
 SUBSCRIPTION = "bank"
 CUSTOMERS, WORKERS = 4, 2  # The latter is for each subscription.
 TRANSFER_SHARE = 0.02  # of the rate, because a transfer takes three transactions
-# The first plan whose number divides that of a transaction applies, so short runs have aborts too.
-PLANS = ((149, Plan.ABANDON), (7, Plan.ABORT), (3, Plan.FLUSH_AND_COMMIT), (1, Plan.COMMIT))
+ABORTED_EVERY = 7
+# A transaction follows the first plan whose number divides its own.
+PLANS = (
+    (149, Plan.ABANDON),
+    (ABORTED_EVERY, Plan.ABORT),
+    (3, Plan.FLUSH_AND_COMMIT),
+    (1, Plan.COMMIT),
+)
 DELIVERIES_MAX = 100  # in the life of a consumer
 # A transfer counts as lost when none has advanced for much longer than sessions and transactions
 # take to expire.
@@ -48,7 +54,10 @@ class BankWorkload(Workload):
     """Half of the processes have a transactional id, unless the run is secured."""
 
     async def set_up(self) -> None:
-        self._serials, self._transactions = count(1), count(1)
+        self._serials, self._transactions = (
+            count(1),
+            count(ABORTED_EVERY),
+        )  # Every run has an abort.
         self._is_draining = self._is_drained = False
         async with await self.cluster.connect_as_root() as client:
             for topic in TOPICS:
