@@ -1,7 +1,7 @@
 package io.quorumq.adapter;
 
 import io.quorumq.client.Publication;
-import io.quorumq.client.Routing;
+import io.quorumq.client.RoutingClient;
 import io.quorumq.v1.Binding;
 import io.quorumq.v1.DeclareExchangeResponse;
 import io.quorumq.v1.DeclareQueueResponse;
@@ -54,13 +54,13 @@ record RoutingCommands(Adapter adapter) {
         });
   }
 
-  private void add(String name, BiFunction<Routing, Command, Object> operation) {
+  private void add(String name, BiFunction<RoutingClient, Command, Object> operation) {
     adapter.query(
         "routing." + name,
         c -> operation.apply(adapter.client(c).routing(c.string("namespace")), c));
   }
 
-  private static DeclareExchangeResponse declareExchange(Routing routing, Command command) {
+  private static DeclareExchangeResponse declareExchange(RoutingClient routing, Command command) {
     String name = command.string("name");
     return command.has("config")
         ? routing.declareExchange(
@@ -68,7 +68,7 @@ record RoutingCommands(Adapter adapter) {
         : routing.declareExchange(name, ExchangeType.EXCHANGE_TYPE_DIRECT);
   }
 
-  private static DeclareQueueResponse declareQueue(Routing routing, Command command) {
+  private static DeclareQueueResponse declareQueue(RoutingClient routing, Command command) {
     String name = command.string("name");
     QueueConfig config = command.message("config", QueueConfig.newBuilder()).build();
     if (command.has("policy")) {
@@ -78,12 +78,12 @@ record RoutingCommands(Adapter adapter) {
     return command.has("config") ? routing.declareQueue(name, config) : routing.declareQueue(name);
   }
 
-  private static DeleteQueueResponse deleteQueue(Routing routing, Command command) {
+  private static DeleteQueueResponse deleteQueue(RoutingClient routing, Command command) {
     return routing.deleteQueue(
         command.string("name"),
-        Stream.of(Routing.DeleteOption.values())
+        Stream.of(RoutingClient.DeleteOption.values())
             .filter(option -> command.flag(option.name().toLowerCase(Locale.ROOT), false))
-            .toArray(Routing.DeleteOption[]::new));
+            .toArray(RoutingClient.DeleteOption[]::new));
   }
 
   private static Binding binding(Command command) {

@@ -39,13 +39,13 @@ public final class QuorumqClient implements AutoCloseable {
   }
 
   /** Returns the calls for the exchanges, named queues and bindings of the default namespace. */
-  public Routing routing() {
+  public RoutingClient routing() {
     return routing("default");
   }
 
   /** Returns the calls for the exchanges, named queues and bindings of a namespace. */
-  public Routing routing(String namespace) {
-    return new Routing(cluster, requireNonNull(namespace, "namespace"), Cluster.TIMEOUT);
+  public RoutingClient routing(String namespace) {
+    return new RoutingClient(cluster, requireNonNull(namespace, "namespace"), Cluster.TIMEOUT);
   }
 
   /** Returns a builder for a producer that sends to this topic. */

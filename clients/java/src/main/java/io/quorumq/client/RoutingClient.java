@@ -33,7 +33,7 @@ import java.util.List;
  * exchanges. The calls block, and retry where that is safe. The files {@code routing.proto} and
  * {@code queues.proto} document the messages.
  */
-public final class Routing {
+public final class RoutingClient {
   /** Makes the listings cover every namespace. The other calls then fail. */
   public static final String ALL_NAMESPACES = "*";
 
@@ -53,15 +53,15 @@ public final class Routing {
   private final String namespace;
   private final Duration timeout;
 
-  Routing(Cluster cluster, String namespace, Duration timeout) {
+  RoutingClient(Cluster cluster, String namespace, Duration timeout) {
     this.cluster = cluster;
     this.namespace = namespace;
     this.timeout = timeout;
   }
 
   /** Returns a view whose calls take at most this long. The default is 30 seconds. */
-  public Routing withTimeout(Duration timeout) {
-    return new Routing(cluster, namespace, Arguments.positive("timeout", timeout));
+  public RoutingClient withTimeout(Duration timeout) {
+    return new RoutingClient(cluster, namespace, Arguments.positive("timeout", timeout));
   }
 
   /** Creates a durable exchange, unless such an exchange exists. */
