@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable
 from typing import Any
@@ -128,6 +129,10 @@ def show_blocking(output: Output, partitions: Iterable[SubscriptionPartition]) -
 def _name(transaction: str | None, transactional_id: str | None) -> str:
     if (transaction is None) == (transactional_id is None):
         raise click.UsageError("give exactly one of TRANSACTION and --transactional-id")
+    if transaction is not None and not re.fullmatch(r"[0-9]+-[0-9]+", transaction):
+        raise click.UsageError(
+            "TRANSACTION has the form PRODUCER-NUMBER; use --transactional-id for a producer's name"
+        )
     return f"transaction {transaction}" if transaction else f"the transaction of {transactional_id}"
 
 

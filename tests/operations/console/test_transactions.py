@@ -67,6 +67,9 @@ async def test_the_command_line_leads_from_a_queue_to_its_transaction(cluster, c
     assert (await quorumq(cluster, "transaction", "abort", "--yes")).code == failures.USAGE
     assert (await quorumq(cluster, "transaction", "abort", tx.id)).code == failures.USAGE
     assert (await quorumq(cluster, "transaction", "describe", "9-9")).code == failures.NOT_FOUND
+    by_name = await quorumq(cluster, "transaction", "describe", "nightly")
+    assert by_name.code == failures.USAGE
+    assert "use --transactional-id" in by_name.err
     aborted = await quorumq(cluster, "transaction", "abort", tx.id, "--yes", "-o", "json")
     assert aborted.json["state"] in ("ABORTING", "ABORTED")
     (behind,) = await client.pull("jobs", "queue", 10, wait_ms=30_000)
