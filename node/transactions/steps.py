@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroup
 from node.metadata.partition_router import PartitionRouter
+from node.observability.counters import NodeCounters
 from node.partition.commands import TransactionRef
 from node.partition.coordinator import rows
 from node.produce.batch import Budget
@@ -65,6 +66,7 @@ class StepRunner:
         planner: StepPlanner,
         produce: ProduceService,
         transient: TransientCopies,
+        counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
@@ -74,6 +76,7 @@ class StepRunner:
         self._planner = planner
         self._produce = produce
         self._transient = transient
+        self._counters = counters
         self._tasks = tasks
         self._budget = Budget(bytes_max=RUNNING_BYTES_MAX, requests_max=RUNNING_STEPS_MAX)
         self._is_stopping = False
@@ -111,6 +114,7 @@ class StepRunner:
         )
         command.begin_step.CopyFrom(begin)
         self._admit(work)
+        self._count(messages)
         task = self._tasks.start(self._run(command, work, deadline), name="transaction step")
         self._budget.take(work.size)
         size = work.size
@@ -136,6 +140,13 @@ class StepRunner:
             text = "this node runs as many steps of transactions as it may"
             raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
         self._transient.check_room(work.transient)
+
+    def _count(self, messages: Sequence[RoutedMessage]) -> None:
+        for route, _, _ in messages:
+            if not route.is_routed:
+                self._counters.unroutable_messages += 1
+            elif not route.targets:  # A message for an exclusive queue counts when it is released.
+                self._counters.routed_messages += 1
 
     async def _run(
         self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
