@@ -12,11 +12,13 @@ from node.entries.index import shown_id
 from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.workers import worker_of
 from node.partition.commands import Trim, Trimmed
+from node.partition.coordinator.rows import transaction_id
 from node.partition.machine import PartitionMachine
 from node.read.offsets import out_of_range
 from node.records.batches import cut
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
+from node.replica.open_transactions import listed_transactions
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
@@ -74,6 +76,9 @@ class PartitionViews:
             dedup_count=machine.dedup.count,
             dedup_span_ms=0 if oldest_id_ms is None else store.stamp().log_time_ms - oldest_id_ms,
             last_append_time_ms=_last_append_time_ms(store),
+            stable_offset=machine.stable_offset,
+            open_transaction_count=len(machine.transactions.open),
+            open_transactions=listed_transactions(local),
         )
 
     def _replicas(self, group: Group) -> list[pb.ReplicaInfo]:
@@ -163,24 +168,33 @@ class PartitionViews:
             ids += [i for i in producers.idle_in(bucket, _EVER_MS) if i > after]
             if bucket % _BUCKETS_AT_ONCE == 0:
                 await asyncio.sleep(0)  # there may be 100,000
+        # The next transaction can open before the last has ended here, so the oldest must win.
+        transactions = reversed(local.store.machine.transactions.open.values())
+        oldest = {one.ref.producer_id: one for one in transactions}
+        ids += [i for i in oldest if i > after and producers.get(i) is None]
         chosen = heapq.nsmallest(request.page_size, ids)
         response = pb.ListProducersResponse()
         if len(ids) > len(chosen):
             response.next_page_token = str(chosen[-1])
         for producer_id in chosen:
-            known = producers.get(producer_id)
-            if known is None:
+            known, transaction = producers.get(producer_id), oldest.get(producer_id)
+            if known is None and transaction is None:
                 continue  # expired meanwhile
-            stored = known.last_offset >= 0
-            response.producers.add(
-                partition=local.partition,
-                producer_id=producer_id,
-                name=self._name(producer_id),
-                epoch=known.epoch,
-                last_sequence=known.next_sequence - 1 if stored else None,
-                last_offset=known.last_offset if stored else None,
-                idle_ms=max(0, now_ms - known.log_time_ms),
+            info = response.producers.add(
+                partition=local.partition, producer_id=producer_id, name=self._name(producer_id)
             )
+            if transaction is not None:
+                info.transaction_id = transaction_id(producer_id, transaction.ref.number)
+                info.idle_ms = max(0, now_ms - transaction.opened_log_ms)
+                if transaction.first_offset is not None:
+                    info.transaction_first_offset = transaction.first_offset
+            if known is not None:
+                info.epoch, info.idle_ms = known.epoch, max(0, now_ms - known.log_time_ms)
+                if known.last_offset >= 0:
+                    info.last_sequence, info.last_offset = (
+                        known.next_sequence - 1,
+                        known.last_offset,
+                    )
         return response
 
     def _name(self, producer_id: int) -> str:

@@ -18,6 +18,7 @@ from node.partition import commands
 from node.produce.overflow import records_in
 from node.queues.replicated.declarations import QueueDeclarations
 from node.replica.local import LocalReplica
+from node.replica.open_transactions import blocking_transaction
 from node.rpc.errors import RequestRefused
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
@@ -80,6 +81,8 @@ class QueueViews:
         rules = leader.settings().rules
         assert rules is not None
         is_kept = rules.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
+        # The refusal aborts a transaction, none of whose records may appear anywhere.
+        is_kept = is_kept and append.transaction is None
         names = self._dead_letters.names_of(leader.queue.subscription_id) if is_kept else None
         if names is not None and rules.dead_letter_exchange is not None:
             self._dead_letters.submit(
@@ -122,7 +125,7 @@ class QueueViews:
         if request.renew:
             leader.lifetime.renew()
             await leader.idle_mark.record_use()
-        return _counts(leader)
+        return _counts(local, leader)
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         leader = await self._leader(local, request.subscription_id)
@@ -130,7 +133,7 @@ class QueueViews:
         if request.renew:
             leader.lifetime.renew()
             await leader.idle_mark.record_use()
-        return _counts(leader)
+        return _counts(local, leader)
 
     async def _release(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         (await self._leader(local, request.subscription_id)).lifetime.release()
@@ -180,13 +183,16 @@ class QueueViews:
             await self._declarations.delete(queue, BrokerCall())
 
 
-def _counts(leader: QueueLeader) -> pb.QueueInfo:
+def _counts(local: LocalReplica, leader: QueueLeader) -> pb.QueueInfo:
+    blocking = blocking_transaction(local)
     return pb.QueueInfo(
         ready_messages=leader.scheduler.ready_records + leader.reserves.records,
         unacknowledged_messages=leader.queue.leased_records - leader.reserves.records,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
         consumers=leader.consumers.census.consumers,
         activity=leader.activity.report(),
+        withheld_messages=blocking.withheld_records if blocking else None,
+        blocking_transaction_id=blocking.transaction_id if blocking else None,
     )
 
 
