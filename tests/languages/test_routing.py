@@ -9,17 +9,26 @@ from tests.integration.watching import until_none
 from tests.languages.interceptor import Abort
 from tests.languages.steps import SUBSCRIPTION, assert_error, fails, numbered, receive, settle
 
+TO_QUEUE = Binding(
+    source="regions",
+    queue="eu orders",
+    arguments=[Header(name="region", value=b"eu", type="HEADER_TYPE_STRING")],
+)
+
 
 async def test_records_reach_the_queues_that_are_bound(intercepted):
-    namespace = intercepted.topic
     client = await intercepted.connect()
 
     async def routing(op, **arguments):
-        return await client.call(f"routing.{op}", **{"namespace": namespace, **arguments})
+        return await client.call(f"routing.{op}", **{"namespace": intercepted.topic, **arguments})
 
-    async def publish(**record):
-        return await routing("publish", exchange="in/box", record={"value": b"order", **record})
+    queue = await declare_and_bind(routing)
+    await fill_and_consume(routing, intercepted, queue)
+    await delete_everything(routing)
 
+
+async def declare_and_bind(routing):
+    """Returns a queue for two records, which is bound behind two exchanges."""
     declared = await routing("declare_exchange", name="in/box")
     assert declared["exchange"]["config"] == {"type": "EXCHANGE_TYPE_DIRECT", "durable": True}
     by_headers = ExchangeConfig(type="EXCHANGE_TYPE_HEADERS")
@@ -35,9 +44,7 @@ async def test_records_reach_the_queues_that_are_bound(intercepted):
     assert (again["alreadyExisted"], again["queue"]["policy"]["lengthMax"]) == (True, "2")
 
     forward = Binding(source="in/box", exchange="regions", routing_key="order")
-    region = Header(name="region", value=b"eu", type="HEADER_TYPE_STRING")
-    to_queue = Binding(source="regions", queue="eu orders", arguments=[region])
-    for binding, added in ((forward, 1), (to_queue, 1), (to_queue, 0)):
+    for binding, added in ((forward, 1), (TO_QUEUE, 1), (TO_QUEUE, 0)):
         assert await routing("bind", binding=binding) == {"added": added}
     for wanted, sources in (
         (Binding(), ["in/box", "regions"]),
@@ -47,6 +54,12 @@ async def test_records_reach_the_queues_that_are_bound(intercepted):
     ):
         listed = (await routing("list_bindings", binding=wanted))["bindings"]
         assert [binding["source"] for binding in listed] == sources
+    return queue
+
+
+async def fill_and_consume(routing, library, queue):
+    async def publish(**record):
+        return await routing("publish", exchange="in/box", record={"value": b"order", **record})
 
     in_europe = {
         "subject": "order",
@@ -67,22 +80,24 @@ async def test_records_reach_the_queues_that_are_bound(intercepted):
 
     assert (await routing("get_queue", name="eu orders"))["readyMessages"] == "2"
     everywhere = await routing("list_queues", namespace="*", prefix="eu", with_counts=True)
-    (listed,) = [one for one in everywhere["queues"] if one["namespace"] == namespace]
+    (listed,) = [one for one in everywhere["queues"] if one["namespace"] == library.topic]
     assert listed["readyMessages"] == "2"
     with fails("FailedPrecondition", "OPERATION_CONFLICT"):
         await routing("delete_queue", name="eu orders", if_empty=True)
     assert await routing("purge_queue", name="eu orders") == {"purged_messages": 2}
     await publish(key=b"", **in_europe)
-    consumer = await intercepted.consumer(topic=queue["topic"], subscription=queue["subscription"])
+    consumer = await library.consumer(topic=queue["topic"], subscription=queue["subscription"])
     record = await receive(consumer)
     assert (record["key"], record["value"], record["subject"]) == (b"", b"order", "order")
     with fails("FailedPrecondition", "OPERATION_CONFLICT"):
         await routing("delete_queue", name="eu orders", if_unused=True)
     await consumer.call("close")
 
+
+async def delete_everything(routing):
     with fails("FailedPrecondition", "OPERATION_CONFLICT"):
         await routing("delete_exchange", name="regions", if_unused=True)
-    assert await routing("unbind", binding=to_queue) == {"removed": 1}
+    assert await routing("unbind", binding=TO_QUEUE) == {"removed": 1}
     assert await routing("delete_exchange", name="regions", if_unused=True) == {"existed": True}
     with fails("NotFound", "EXCHANGE_NOT_FOUND"):
         await routing("get_exchange", name="regions")
