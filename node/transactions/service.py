@@ -63,6 +63,7 @@ class TransactionService:
             planner=StepPlanner(router, access, positions, refused, random),
             produce=produce,
             transient=TransientCopies(coordinators, copies, tasks),
+            counters=counters,
             tasks=tasks,
         )
         tasks.start(OrphanSweeper(router, self.inspector, participants).run(), name="orphans")

@@ -64,3 +64,14 @@ async def test_an_exclusive_queue_gets_its_copies_after_a_commit_through_any_nod
         await first.run(publishes=publish("", b"3", key="mine"), number=3, end=COMMIT)
     await asyncio.sleep(1)
     assert receiver.values == [b"2", b"3"]
+
+
+@simulated(nodes=1)
+async def test_each_message_counts_once_as_routed_or_unroutable(cluster):
+    client, counters = Client(cluster), cluster.nodes[1].broker.counters
+    await RoutingCaller(cluster).queues("jobs")
+    receiver = await RecordingReceiver.of(await OwningConnection(cluster, 1).declare("mine"))
+    publishes = [publish("", b"1", key=name)[0] for name in ("jobs", "mine", "missing")]
+    await client.run(publishes=publishes, end=COMMIT)
+    await cluster.until(lambda: receiver.values, "the copy")
+    assert (counters.routed_messages, counters.unroutable_messages) == (2, 1)
