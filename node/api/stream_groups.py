@@ -296,7 +296,7 @@ class StreamGroupApi:
         self, ref: GroupRef, entries: own.EntryColumns, context: RequestContext
     ) -> tuple[list[int], messaging.AckRequest | None]:
         """Returns the ids that are pending, and the request that acknowledges them within a
-        transaction. That fails with LEASE_LOST if one of them is no longer pending."""
+        transaction. That is aborted if one of them is no longer pending."""
         page = await self.pending(ref, own.PendingQuery(entries=entries), context)
         if not page.entries.offsets:
             return [], None

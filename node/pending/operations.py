@@ -87,7 +87,7 @@ class GroupOperations:
     async def _step(self, local: LocalReplica, request: pb.StepRequest) -> pb.StepResponse:
         leader, step = await self._leader(local, request.subscription_id), request.step
         if step.kind == _Step.KIND_READ_NEW:
-            _admit_reader(local, leader)
+            await _admit_reader(local, leader)
         for _ in range(_PLANS_MAX):
             if not (result := await self._submit(local, leader, step)).is_postponed:
                 break
@@ -134,8 +134,8 @@ class GroupOperations:
         self, local: LocalReplica, request: pb.GroupWaitRequest
     ) -> pb.GroupWaitResponse:
         leader = await self._leader(local, request.subscription_id)
+        await _admit_reader(local, leader)
         memory = self._memory(leader)
-        _admit_reader(local, leader)
         if request.HasField("consumer"):
             if not self._needs_step(leader, request):
                 await local.group.read_index()
@@ -195,7 +195,7 @@ class GroupOperations:
         return step
 
 
-def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
+async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
     """Counts a read as a use of the queue, or refuses it if the queue promises an order or
     exclusive use, which a consumer without a connection cannot honour."""
     settings = leader.settings()
@@ -209,14 +209,16 @@ def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
         raise abandoned()
     leader.lifetime.pull_count += 1
     local.note_pull(leader.queue.subscription_id)
+    await leader.idle_mark.record_use()
 
 
 def _read(store: PartitionStore, offsets: Sequence[int]) -> pb.EntryBodies:
     """Returns as many of the entries as fit into one response, and at least one."""
-    room_bytes, done, row, size = _PAGE_BYTES, 0, None, 0
+    room_bytes, done, batch, size = _PAGE_BYTES, 0, range(0), 0
     for offset in offsets:
-        if row is None or not row.base_offset <= offset < row.next_offset:
+        if offset not in batch:
             row = store.find(offset)
+            batch = range(0) if row is None else range(row.base_offset, row.next_offset)
             size = 0 if row is None else entry_bytes(row)
         done, room_bytes = done + 1, room_bytes - size
         if room_bytes <= 0:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -16,6 +17,7 @@ CONSUMER_NAME_BYTES_MAX = 1_000
 IDS_MAX = 100_000  # in one command
 
 _SEQ_MASK = (1 << 64) - 1
+_USUAL_IDS = re.compile(rb"[0-9]{1,19}-[0-9]{1,19}(?: [0-9]{1,19}-[0-9]{1,19})*+")
 
 
 def group_ref(session: Session, key: bytes, group: bytes) -> GroupRef:
@@ -33,6 +35,11 @@ def consumer_name(name: bytes) -> bytes:
 
 
 def parse_entries(texts: Sequence[bytes]) -> pb.EntryColumns:
+    """Converts ids in their usual form all at once, because XACK may have thousands."""
+    if len(texts) <= IDS_MAX and _USUAL_IDS.fullmatch(joined := b" ".join(texts)):
+        numbers = list(map(int, joined.replace(b"-", b" ").split()))
+        if len(numbers) == 2 * len(texts):
+            return pb.EntryColumns(ms=numbers[::2], seq=numbers[1::2])
     return entries_of([parse_id(text) for text in texts])
 
 

@@ -71,7 +71,7 @@ async def prepare_xack(
     """Returns the reply of an XACK within MULTI, and the request for the broker's transaction.
 
     `taken` collects the entries of that transaction's XACKs. If the transaction fails with
-    LEASE_LOST, another client has acknowledged one of them, and all must be prepared again.
+    TRANSACTION_ABORTED, another client may have acknowledged one, so prepare them all again.
     """
     ref, api = group_ref(session, args[0], args[1]), session.api.stream_groups
     try:
