@@ -23,7 +23,7 @@ from node.partition.pending.group import PENDING_LEASE_ID
 from node.partition.pending.ids import ID_MAX, id_message, id_of, ids_of
 from node.pending.blocked import Line
 from node.pending.proposer import STEP_ENTRIES_MAX
-from node.pending.service import Group, GroupService, Outcome
+from node.pending.service import REPLY_BYTES_MAX, Group, GroupService, Outcome
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as own
@@ -226,8 +226,8 @@ class StreamGroupApi:
     async def read(
         self, reads: Sequence[StreamRead], context: RequestContext, block_ms: int | None
     ) -> None:
-        """Performs the reads, and stops at one that is refused. If none has a reply, it waits for
-        `block_ms`, where 0 means for ever and None not at all."""
+        """Performs the reads, until one is refused or the reply is full. If none has a reply, it
+        waits for `block_ms`, where 0 means for ever and None not at all."""
         with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
             for one in reads:
                 await self._authorize(ticket, one.ref, Action.CONSUME)
@@ -239,9 +239,11 @@ class StreamGroupApi:
                     return
             await self._await_quota(ticket)
             since_ms, began = self._wall_ms(), asyncio.get_running_loop().time()
+            size = 0
             for one in reads:
-                if not await self._read(one, context):
+                if size >= REPLY_BYTES_MAX or not await self._read(one, context):
                     return
+                size += 0 if one.outcome is None else one.outcome.size
             if block_ms is not None and not any(one.has_reply for one in reads):
                 until = began + block_ms / 1000 if block_ms else None
                 await self._block(reads, ticket, since_ms, until)
@@ -332,8 +334,7 @@ class StreamGroupApi:
     def _count_sent(self, outcome: Outcome, context: RequestContext) -> None:
         context.client.delivered += outcome.done
         if context.authorizer is not None and outcome.done:
-            size = sum(page.ByteSize() for page in outcome.pages)
-            self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+            self._admission.quotas.charge(context.principal, Traffic.CONSUME, outcome.size)
 
     async def _resolve(self, ref: GroupRef, context: RequestContext) -> Group:
         deadline = Deadline.of(context)

@@ -31,11 +31,12 @@ class Group(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """Has the result of a step, and `pages` with the first `done` of its entries."""
+    """Has the result of a step, and `size` bytes of `pages` with its first `done` entries."""
 
     result: pb.StepResult
     pages: Sequence[EntryPage] = ()
     done: int = 0
+    size: int = 0
 
 
 class GroupService:
@@ -80,8 +81,8 @@ class GroupService:
             [answer.bodies.page],
             answer.bodies.done,
         )
-        size = 0
-        while done < len(offsets) and (size := size + pages[-1].ByteSize()) < REPLY_BYTES_MAX:
+        size = answer.bodies.page.ByteSize()
+        while done < len(offsets) and size < REPLY_BYTES_MAX:
             rest = pb.EntryColumns(offsets=offsets[done:])
             try:
                 more = await self.router.ask(
@@ -91,8 +92,8 @@ class GroupService:
                 text = f"the entries were delivered, but could not be read: {refused}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
-            done += more.done
-        return Outcome(answer.result, pages, done)
+            done, size = done + more.done, size + more.page.ByteSize()
+        return Outcome(answer.result, pages, done, size)
 
     async def read_new(
         self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_woken: bool = False

@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from node.api.names import escape, unescape
 from node.api.stream_groups import MISSING, GroupRef
+from node.protocols.redis import replies
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Session
+from node.protocols.redis.names import KEY_BYTES_MAX, key_of, name_of
 from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as pb
 
@@ -21,11 +22,12 @@ _USUAL_IDS = re.compile(rb"[0-9]{1,19}-[0-9]{1,19}(?: [0-9]{1,19}-[0-9]{1,19})*+
 
 
 def group_ref(session: Session, key: bytes, group: bytes) -> GroupRef:
-    return GroupRef(*session.stream(key), escape(group.decode(errors="surrogateescape")))
+    return GroupRef(*session.stream(key), name_of(group))
 
 
 def group_name(subscription: str) -> bytes:
-    return (unescape(subscription) or subscription).encode()
+    name = key_of(subscription)
+    return subscription.encode() if name is None else name
 
 
 def consumer_name(name: bytes) -> bytes:
@@ -50,7 +52,7 @@ def entries_of(ids: Sequence[int]) -> pb.EntryColumns:
 
 
 def quoted(name: bytes) -> str:
-    return f"'{name.decode(errors='replace')}'"
+    return f"'{replies.quoted(name, KEY_BYTES_MAX)}'"
 
 
 def no_key_or_group(key: bytes, group: bytes, where: str = "") -> CommandError:

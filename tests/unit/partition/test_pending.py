@@ -127,7 +127,8 @@ class Run:
 
     def read(self) -> None:
         name, count = self.random.choice(NAMES), self.random.randrange(1, 9)
-        assert self.p.read(name, count) == (taken := self.fresh(count))
+        taken = self.fresh(count)
+        assert self.p.read(name, count) == taken
         self.pending.update((n, Entry(name, 1, self.now_ms)) for n in taken)
 
     def history(self) -> None:

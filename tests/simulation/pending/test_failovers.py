@@ -1,0 +1,113 @@
+"""Tests consumer groups through several nodes, while leaders fail with commands in flight."""
+
+import asyncio
+
+import pytest
+
+from cluster import features
+from node.rpc.errors import RequestRefused
+from tests.simulation.cluster import SimCluster
+from tests.simulation.entries.harness import group_of, leading
+from tests.simulation.loop import run_simulation
+from tests.simulation.pending.harness import Member
+
+
+async def started(random):
+    cluster = SimCluster(random, checkpoint_entries_max=10)
+    await cluster.start()
+    assert await Member(cluster)("XGROUP CREATE s g $ MKSTREAM") == b"OK"
+    return cluster
+
+
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(n, marks=pytest.mark.longer) for n in (2, 3, 4))]
+)
+def test_a_command_takes_effect_once_when_its_leader_fails(seed):
+    async def scenario(random):
+        cluster = await started(random)
+        await Member(cluster).fill(40)
+        expected, delivered = {}, []
+        for _ in range(4):
+            await cluster.until(lambda: cluster.leader(group_of(cluster, "s")), "leader")
+            node_id, local = leading(cluster, "s")
+            redis, last_index = Member(cluster, node_id % 3 + 1), local.group.last_index
+            done, claimed = list(expected)[:2], list(expected)[2:3]
+            calls = asyncio.gather(
+                redis.read("a", "COUNT 5"),
+                redis("XACK s g 0-1", *(b"%d" % n for n in done)),
+                redis("XCLAIM s g b 0 0-1", *(b"%d" % n for n in claimed)),
+            )
+            while local.group.last_index == last_index:  # noqa: ASYNC110
+                await asyncio.sleep(0.0001)
+            await asyncio.sleep(random.uniform(0, 0.003))
+            await cluster.nodes[node_id].crash()
+            read, acknowledged, claims = await calls
+            assert (acknowledged, len(claims)) == (len(done), len(claimed))
+            delivered += read
+            expected = {n: held for n, held in expected.items() if n not in done}
+            expected |= {n: ("b", expected[n][1] + 1) for n in claimed}
+            expected |= dict.fromkeys(read, ("a", 1))
+            for _ in range(12):  # The stopped node then needs a checkpoint.
+                await redis("XACK s g 0-1")
+            cluster.nodes[node_id].start()
+            await cluster.until(lambda n=node_id: cluster.nodes[n].services, "restart")
+            await asyncio.sleep(2)
+            assert await Member(cluster, node_id).pending() == expected
+        assert delivered == list(range(1, 21))
+        (group,) = await Member(cluster)("XINFO GROUPS s")
+        assert (group[b"entries-read"], group[b"lag"]) == (20, 20)
+        await cluster.close()
+
+    run_simulation(scenario, seed=seed)
+
+
+def test_blocked_readers_are_served_in_order_and_outlast_the_leader():
+    async def scenario(random):
+        cluster = await started(random)
+        leader, _ = leading(cluster, "s")
+        others, readers = [n for n in cluster.nodes if n != leader], []
+        for n, node_id in enumerate((others[0], leader, others[1], others[0], others[1])):
+            read = Member(cluster, node_id).read(f"c{n}", "COUNT 1 BLOCK 0")
+            readers.append(asyncio.ensure_future(read))
+            await asyncio.sleep(0.7)
+        writer = Member(cluster, others[0])
+        for n in (1, 2, 3):
+            await writer.fill(1, n)
+            assert await readers[n - 1] == [n]
+        await cluster.nodes[leader].crash()
+        await writer.fill(2, 4)
+        assert sorted(await asyncio.gather(*readers[3:])) == [[4], [5]]
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
+
+
+@pytest.mark.longer
+def test_a_group_that_was_created_anew_is_found_through_every_node():
+    async def scenario(random):
+        cluster = await started(random)
+        first, *others = (Member(cluster, n) for n in cluster.nodes)
+        await first.fill(1)
+        for other in others * 3:
+            assert await first("XGROUP DESTROY s g") == 1
+            assert (await other("XPENDING s g")).startswith("NOGROUP")
+            await first("XGROUP CREATE s g 0")
+            assert await other.read("a") == [1]
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
+
+
+@pytest.mark.longer
+def test_groups_are_refused_while_a_node_is_older():
+    async def scenario(random):
+        cluster = SimCluster(random)
+        cluster.nodes[3].machine_version_max = features.REDIS_STREAMS - 1
+        await cluster.start()
+        await cluster.create_topic("default/s", partitions=1)
+        with pytest.raises(RequestRefused, match="FEATURE_NOT_ENABLED"):
+            await Member(cluster)("XGROUP CREATE s g 0")
+        assert not list(cluster.brokers()[0].controller.catalog.subscriptions())
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)

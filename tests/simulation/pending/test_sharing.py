@@ -1,0 +1,141 @@
+"""Tests a consumer group together with other protocols, operators and backups."""
+
+import asyncio
+
+import pytest
+
+from node.protocols.redis.entry_adding import add_atomically
+from node.protocols.redis.group_commands import prepare_xack
+from node.rpc.errors import RequestRefused
+from quorumq import RecordOptions
+from tests.integration.backups import pull, values
+from tests.simulation.backup.harness import drain, play
+from tests.simulation.entries.harness import arguments
+from tests.simulation.pending.harness import Member
+
+
+async def made_elsewhere(scene, **settings):
+    await scene.client.admin.create_topic("s")
+    await scene.client.admin.create_subscription("s", "g", kind="queue", **settings)
+    return Member(scene.cluster)
+
+
+def test_native_consumers_share_the_group():
+    async def scenario(scene):
+        redis, client = await made_elsewhere(scene), scene.client
+        await redis.fill(4)
+        leased = await pull(client, "s", "g", 2)
+        assert (await redis("XGROUP CREATE s g 0")).startswith("BUSYGROUP")
+        (group,) = await redis("XINFO GROUPS s")
+        assert (group[b"last-delivered-id"], group[b"lag"]) == (b"2-0", 2)
+        assert await redis.read("a") == [3, 4]
+        assert await redis("XDELEX s ACKED IDS 1 1") == [2]
+        blocked = asyncio.ensure_future(redis.read("b", "BLOCK 0"))
+        await asyncio.sleep(0.1)
+        await client.settle([leased[0].receipt], "release")
+        assert await blocked == [1]
+        assert await redis.pending() == {1: ("b", 2), 3: ("a", 1), 4: ("a", 1)}
+        assert await redis("XACK s g 1 3") == 2
+        await client.settle([leased[1].receipt], "ack")
+        assert await drain(client, "s", name="g") == []
+        (partition,) = (await client.admin.describe_subscription("s", "g")).partitions
+        assert (partition.ack_floor, partition.leased_records) == (3, 1)
+
+    play(scenario)
+
+
+def test_filters_delays_and_dead_letters_apply():
+    async def scenario(scene):
+        client = scene.client
+        await client.admin.create_topic("dead")
+        settings = {"dead_letter_topic": "dead", "failed_attempts_max": 2, "subject_filter": "in"}
+        redis = await made_elsewhere(scene, **settings)
+        async with client.producer("s") as producer:
+            producer.send(b"late", options=RecordOptions(subject="in", delay_ms=5_000))
+            producer.send(b"other", options=RecordOptions(subject="out"))
+            producer.send(b"poison", options=RecordOptions(subject="in"))
+        late, _, poison = await redis.ids("s")
+        for wanted, options in ((poison, ""), (late, "BLOCK 0")):
+            reply = await redis(f"XREADGROUP GROUP g a {options} STREAMS s >")
+            assert [entry_id for entry_id, _ in reply[b"s"]] == [wanted]
+        assert len(await redis("XCLAIM s g b 0", poison)) == 1
+        assert await redis("XCLAIM s g c 0", poison) == []
+        assert await redis("XNACK s g FATAL IDS 1", late) == 1
+        assert await redis.pending() == {}
+        await asyncio.sleep(1)
+        assert await values(client, "dead") == [b"poison", b"late"]
+        await client.admin.create_subscription("s", "keyed", kind="queue", ordered_by_key=True)
+        with pytest.raises(RequestRefused, match=r"cannot read .* ordered_by_key"):
+            await redis("XREADGROUP GROUP keyed a STREAMS s >")
+
+    play(scenario)
+
+
+@pytest.mark.longer
+def test_operators_see_and_release_pending_entries():
+    async def scenario(scene):
+        redis, admin = await made_elsewhere(scene), scene.client.admin
+        await redis.fill(5)
+        assert (await redis.read("a", "COUNT 3"), await redis.read("b")) == ([1, 2, 3], [4, 5])
+        await redis("XACK s g 2")
+        sessions = await admin.list_sessions("s", "g")
+        assert [(one.session_id, one.leased_records) for one in sessions] == [
+            ("redis:a", 2),
+            ("redis:b", 2),
+        ]
+        first, second = await admin.list_leases("s", "g")
+        assert [(one.first, one.last) for one in first.ranges] == [(0, 0), (2, 2)]
+        browsed = [one async for one in admin.browse_records("s", "g")]
+        assert [(one.offset, one.session_id) for one in browsed][1:3] == [
+            (2, "redis:a"),
+            (3, "redis:b"),
+        ]
+        assert "redis:b" in str(await admin.trace("s", 0, 3))
+        assert await admin.release_leases("s", "g", leases=[(0, second.lease_id)]) == 2
+        assert await admin.kick_session("s", "g", "redis:a") == 2
+        assert await redis.read("c") == [1, 3, 4, 5]
+        assert [one[b"name"] for one in await redis("XINFO CONSUMERS s g")] == [b"b", b"c"]
+        await admin.purge("s", "g")
+        assert await redis.pending() == {}
+
+    play(scenario)
+
+
+def test_a_transaction_acknowledges_and_adds_or_does_neither():
+    async def scenario(scene):
+        redis, taken = await made_elsewhere(scene), set()
+        await redis.fill(3)
+        await redis.read("a")
+        await redis("XADD out 1 value first")
+        prepared = [
+            await prepare_xack(redis, arguments(f"XACK s g 1 {n} 9"), taken) for n in (1, 2)
+        ]
+        assert [count for count, _ in prepared] == [1, 1]
+        adds, acks = [arguments("XADD out * value done")], [request for _, request in prepared]
+        await add_atomically(redis, adds, acks)
+        with pytest.raises(RequestRefused, match="TRANSACTION_ABORTED"):
+            await add_atomically(redis, adds, acks)
+        assert (await redis.pending(), await redis("XLEN out")) == ({3: ("a", 1)}, 2)
+
+    play(scenario)
+
+
+@pytest.mark.longer
+def test_a_backup_keeps_consumers_and_pending_entries():
+    async def scenario(scene):
+        redis = Member(scene.cluster)
+        await redis.fill(5)
+        await redis("XGROUP CREATE s g 0")
+        await redis.read("a", "COUNT 4")
+        for line in ("XCLAIM s g b 0 2", "XACK s g 3", "XTRIM s MINID 2"):
+            await redis(line)
+        await scene.create()
+        await scene.restore(scene.client, {"s": "copy"})
+        original, copy = [
+            (await redis(f"XINFO STREAM {key} FULL"))[b"groups"] for key in ("s", "copy")
+        ]
+        assert copy == original
+        assert await redis.pending("copy") == {1: ("a", 1), 2: ("b", 2), 4: ("a", 1)}
+        assert len((await redis("XREADGROUP GROUP g a STREAMS copy >"))[b"copy"]) == 1
+
+    play(scenario)
