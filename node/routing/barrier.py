@@ -79,6 +79,15 @@ class TopologyBarrier:
             text = "this node cannot route, because it has no contact with the controller's leader"
             raise RequestRefused("NO_LEADER", text) from None
 
+    async def join(self) -> None:
+        """Makes `spread` wait for this node while it has contact with the controller's leader.
+
+        Unlike `catch_up`, this waits only briefly and only for the first lease, and never fails.
+        """
+        if not self.is_current() and not self._is_wanted.is_set():
+            with suppress(RequestRefused):
+                await self.catch_up(Deadline(_ATTEMPT_S))
+
     async def spread(self) -> None:
         """Returns when no node routes by an older catalog than this one's, within about LEASE_S."""
         catalog = self._cluster.catalog
