@@ -20,7 +20,7 @@ GENERATOR := clients/python/hatch_build.py
 .PHONY: help setup proto generate lint released format test test-integration test-in-process test-all \
   stress test-install test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
-  test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-benchmarks \
+  test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
   soak demo cluster wheels lock clean
 
 help: ## List these targets
@@ -99,8 +99,8 @@ test-in-process: setup
 
 test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
 	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress lint-programs test-install test-compatibility \
-	  test-operations test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-clients test-languages \
-	  test-benchmarks fuzz jepsen
+	  test-operations test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity \
+	  test-clients test-languages test-benchmarks fuzz jepsen
 
 # These tests mostly wait.
 stress-real test-compatibility: CLUSTERS = 4
@@ -153,7 +153,7 @@ adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript
 lint-programs: adapters ## Lint the console, those libraries and the suites' client programs, and build the latter
 	$(MAKE) --no-print-directory -C node/console lint
 	$(call in_libraries,lint)
-	for suite in sqs kafka amqp; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
+	for suite in sqs kafka amqp redis; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
 
 test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs their toolchains)
 	$(call in_libraries,test)
@@ -190,6 +190,14 @@ test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Ma
 test-amqp-parity: setup ## Compare random method sequences with RabbitMQ (needs micromamba)
 	$(PY) -m pytest -q tests/amqp/parity
 
+# Redis, which provides redis-cli, is installed from conda-forge into .cache/programs.
+test-redis: setup ## Test Redis Streams with real clients (needs Node.js, micromamba and a package index)
+	$(MAKE) --no-print-directory -C tests/redis programs
+	$(PYTEST) --ignore tests/redis/parity tests/redis
+
+test-redis-parity: setup ## Compare the replies to random command sequences with those of Redis (needs micromamba)
+	$(PY) -m pytest -q tests/redis/parity
+
 soak: setup ## Check resource use over an accelerated week of traffic
 	$(PY) -m bench soak
 
@@ -222,4 +230,5 @@ clean: ## Remove .venv, generated code and caches
 	$(MAKE) --no-print-directory -C tests/sqs clean
 	$(MAKE) --no-print-directory -C tests/kafka clean
 	$(MAKE) --no-print-directory -C tests/amqp clean
+	$(MAKE) --no-print-directory -C tests/redis clean
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

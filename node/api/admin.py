@@ -16,6 +16,7 @@ from node.api.stream_keys import StreamKeysApi
 from node.api.topology import TopologyApi
 from node.api.trace_access import redact, trace_rule
 from node.auth.permissions import Action, Permission
+from node.routing.barrier import TopologyBarrier
 from quorumq.v1 import admin_pb2 as pb
 
 _DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
@@ -33,7 +34,11 @@ class AdminApi:
     """Offers each RPC of admin.proto as `await api.admin.rpc_name(request, context)`."""
 
     def __init__(
-        self, service: AdminService, admission: Admission, connections: ConnectionApi
+        self,
+        service: AdminService,
+        admission: Admission,
+        connections: ConnectionApi,
+        barrier: TopologyBarrier,
     ) -> None:
         self._catalog = admission.catalog
         self.list_connections = connections.list_connections
@@ -42,7 +47,7 @@ class AdminApi:
         self.close_connection = connections.close_connection
         self.topology = TopologyApi(service.topology, admission)
         self.definitions = DefinitionsApi(service, admission)
-        self.stream_keys = StreamKeysApi(service, admission, self.topology)
+        self.stream_keys = StreamKeysApi(service, admission, self.topology, barrier)
         self._add_topic_calls(service, admission)
         self._add_subscription_calls(service, admission)
         self._add_cluster_calls(service, admission)

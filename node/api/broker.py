@@ -88,7 +88,7 @@ class BrokerApi:
         self._admission = admission
         self._quotas = admission.quotas
         self.wall_ms = wall_ms
-        self.admin = AdminApi(admin, admission, connections)
+        self.admin = AdminApi(admin, admission, connections, routing.barrier)
         self.security = SecurityApi(security, admission)
         self.backup = backup
         self.publisher = publisher

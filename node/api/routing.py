@@ -46,6 +46,7 @@ class RoutingApi:
         usage: NamespaceUsage,
         disk: DiskRoom,
     ) -> None:
+        self.barrier = core.barrier
         self._core = core
         self._topology = core.topology
         self._admission = admission

@@ -11,6 +11,7 @@ from node.api.rules import CREATE_TOPIC, AccessRule
 from node.api.topology import TopologyApi
 from node.auth.permissions import Action
 from node.metadata.topics.model import Topic
+from node.routing.barrier import TopologyBarrier
 from node.rpc.errors import RequestRefused
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -27,7 +28,14 @@ def key_of_stream(topic: Topic) -> bytes | None:
 class StreamKeysApi:
     """Takes full topic names. The coroutines raise RequestRefused."""
 
-    def __init__(self, service: AdminService, admission: Admission, topology: TopologyApi) -> None:
+    def __init__(
+        self,
+        service: AdminService,
+        admission: Admission,
+        topology: TopologyApi,
+        barrier: TopologyBarrier,
+    ) -> None:
+        self._barrier = barrier
         self._catalog = admission.catalog
         self._topology = topology
         self._definitions = service.definitions
@@ -39,8 +47,10 @@ class StreamKeysApi:
         )
 
     async def ensure_version(self) -> None:
+        """Precedes each use of a key. It also makes deletions wait for this node."""
         with AS_REFUSALS:
             await self._definitions.ensure_streams()
+        await self._barrier.join()
 
     async def catch_up(self, context: RequestContext) -> None:
         """Waits until this node knows all topics that were created or deleted through others."""
@@ -74,10 +84,13 @@ class StreamKeysApi:
     async def delete(self, topic: Topic, context: RequestContext) -> bool:
         """Returns False if another client has deleted it already."""
         request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
+        is_deleted = True
         try:
             await self._delete(request, context)
         except RequestRefused as refused:
             if refused.reason not in ("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
                 raise
-            return False
-        return True
+            is_deleted = False
+        # Otherwise, another node could add the next entry to the deleted topic.
+        await self._barrier.spread()
+        return is_deleted
