@@ -19,6 +19,7 @@ from node.partition.commands import ChangeGroup, GroupChanged
 from node.partition.pending.ids import NO_OFFSET, id_message, id_of, ids_of
 from node.pending.window import needs_scheduler, plan_window, stream_facts
 from node.replica.local import LocalReplica
+from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as pb
 
 STEP_ENTRIES_MAX = 10_000
@@ -95,7 +96,11 @@ class StepProposer:
         if has_moved := steps[-1].kind in _MOVES:
             self._local.moves_back()
         next_row_id, delivered = queue.next_id, queue.delivered_records
-        reply = await propose(self._local, ChangeGroup(store.stamp(), change.SerializeToString()))
+        command = ChangeGroup(store.stamp(), change.SerializeToString())
+        try:
+            reply = await propose(self._local, command)
+        except RequestRefused as refused:  # The machine has no other reason to refuse.
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the group was deleted") from refused
         assert isinstance(reply, GroupChanged), f"{reply!r} to a ChangeGroup"
         if has_moved:
             leader.changed()

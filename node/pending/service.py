@@ -13,6 +13,7 @@ from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.pending.blocked import BlockedReaders
 from node.pending.operations import GroupOperations
+from node.pending.proposer import STEP_ENTRIES_MAX
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as pb
@@ -21,6 +22,7 @@ from node.v1.entries_pb2 import EntryPage
 REPLY_BYTES_MAX = 32 << 20
 
 _DRAINED_MAX = 10_000
+_DELETED_AT_ONCE_MAX = 1_000
 
 
 class Group(NamedTuple):
@@ -62,6 +64,28 @@ class GroupService:
         self._drained: dict[Group, None] = {}  # groups whose last read took all that was there
 
     async def step(self, group: Group, step: pb.GroupStep, deadline: Deadline) -> Outcome:
+        """Divides a long list of ids among several log entries, so that no replica stalls."""
+        is_deletion = step.kind == pb.GroupStep.KIND_ACK_DELETE
+        size = _DELETED_AT_ONCE_MAX if is_deletion else STEP_ENTRIES_MAX
+        if len(step.entries.ms) <= size:
+            return await self._step(group, step, deadline)
+        whole, part = Outcome(pb.StepResult()), pb.GroupStep()
+        part.CopyFrom(step)
+        for first in range(0, len(step.entries.ms), size):
+            ms, seq = (ids[first : first + size] for ids in (step.entries.ms, step.entries.seq))
+            part.entries.CopyFrom(pb.EntryColumns(ms=ms, seq=seq))
+            try:
+                whole = _joined(whole, await self._step(group, part, deadline))
+            except RequestRefused as refused:
+                if not first:
+                    raise
+                text = f"the command has taken effect for its first {first} ids: {refused}"
+                raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
+            if whole.size >= REPLY_BYTES_MAX:
+                break
+        return whole
+
+    async def _step(self, group: Group, step: pb.GroupStep, deadline: Deadline) -> Outcome:
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
         awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
         awaited[sequence] = None
@@ -138,3 +162,11 @@ class GroupService:
     async def locate(self, group_id: int, step: pb.GroupStep, deadline: Deadline) -> pb.GroupStep:
         """Returns a step that creates a group, with the id and the position at which it begins."""
         return await self.router.ask(group_id, self._operations.locate, step, deadline)
+
+
+def _joined(earlier: Outcome, later: Outcome) -> Outcome:
+    result, total = earlier.result, earlier.result.count + later.result.count
+    result.MergeFrom(later.result)
+    result.count = total
+    pages = [*earlier.pages, *later.pages]
+    return Outcome(result, pages, earlier.done + later.done, earlier.size + later.size)

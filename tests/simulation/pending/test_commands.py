@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.api import stream_groups
-from node.pending import operations
+from node.pending import operations, service
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 from tests.simulation.backup.harness import play
 from tests.simulation.entries.harness import leading
@@ -142,6 +142,39 @@ def test_large_entries_arrive_in_several_pages(monkeypatch):
         await redis.pipeline(["XADD s 10 value 10", "XADD t 1 value 1"])
         for key, number in ((b"s", 10), (b"t", 1)):
             assert await redis("XREADGROUP GROUP g a STREAMS s t > >") == {key: [entry(number)]}
+
+    play(scenario)
+
+
+def test_a_long_list_of_ids_takes_several_steps(monkeypatch):
+    monkeypatch.setattr(service, "STEP_ENTRIES_MAX", 2)
+    monkeypatch.setattr(service, "_DELETED_AT_ONCE_MAX", 2)
+
+    async def scenario(scene):
+        redis = await group_of_one(scene)
+        await redis.fill(6)
+        await redis.read("a")
+        assert await redis("XCLAIM s g b 0 5 9 1 2 3") == list(map(entry, (5, 1, 2, 3)))
+        assert await redis("XACK s g 1 2 3 3 9") == 3
+        assert await redis("XACKDEL s g IDS 3 4 1 5") == [1, -1, 1]
+        assert await redis.pending() == {6: ("a", 1)}
+
+    play(scenario)
+
+
+def test_commands_that_race_with_the_groups_deletion_find_no_group():
+    async def scenario(scene):
+        redis = await group_of_one(scene)
+
+        async def claim_until_refused():
+            while (reply := await redis("XCLAIM s g a 0 1")) == []:
+                pass
+            return reply
+
+        *replies, _ = await asyncio.gather(
+            claim_until_refused(), claim_until_refused(), redis("XGROUP DESTROY s g")
+        )
+        assert replies == [NO_GROUP.replace("'x'", "'g'")] * 2
 
     play(scenario)
 

@@ -4,11 +4,14 @@ import asyncio
 
 import pytest
 
+from node.protocols.amqp import methods
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_commands import prepare_xack
 from node.rpc.errors import RequestRefused
 from quorumq import RecordOptions
 from tests.integration.backups import pull, values
+from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.test_consuming import fill, numbers, qos, received
 from tests.simulation.backup.harness import drain, play
 from tests.simulation.entries.harness import arguments
 from tests.simulation.pending.harness import Member
@@ -139,3 +142,29 @@ def test_a_backup_keeps_consumers_and_pending_entries():
         assert len((await redis("XREADGROUP GROUP g a STREAMS copy >"))[b"copy"]) == 1
 
     play(scenario)
+
+
+@pytest.mark.longer
+def test_an_amqp_consumer_shares_a_declared_queue():
+    async def scenario(cluster):
+        channel, redis = await cluster.channel(2), Member(cluster)
+        await fill(channel, "s", 5, arguments={"x-message-ttl": 60_000, "x-max-length": 9})
+        (group,) = await redis("XINFO GROUPS s")
+        read = f"XREADGROUP GROUP {group[b'name'].decode()} a COUNT 2 BLOCK 0 STREAMS s >"
+
+        async def bodies():
+            return [fields[fields.index(b"value") + 1] for _, fields in (await redis(read))[b"s"]]
+
+        assert await bodies() == [b"0", b"1"]
+        assert await channel.count("s") == 3
+        await qos(channel, 1)
+        tag = await channel.consume("s", exclusive=True)
+        assert numbers(await received(channel)) == [2]
+        with pytest.raises(RequestRefused, match="exclusive consumer"):
+            await redis(read)
+        await channel.call(methods.BasicCancel(consumer_tag=tag))
+        await channel.close()
+        await asyncio.sleep(1)
+        assert await bodies() + await bodies() == [b"2", b"3", b"4"]
+
+    simulate(scenario)
