@@ -10,10 +10,11 @@ it has received a letter since its capture, and captures the outdated ones again
 predicted. To let the rounds end, partitions accept no letters until a round finds nothing outdated.
 The new captures are copied only after that, while letters move again.
 
-A transaction would be torn if it committed between the captures of two of its partitions. If any
-capture has seen a transaction end, the rounds therefore run while the coordinators hold commits. A
+A transaction would be torn if it committed between the captures of two of its partitions. If a
+transaction has ended anywhere, the rounds therefore run while the coordinators hold commits. A
 capture is then current if it was taken during that hold, or if no transaction has ended in its
 partition since. Any other transaction is open or unknown in all captures, and a restore aborts it.
+A dead letter can reveal a transaction too, so letters outdate the captures that lack any commit.
 """
 
 from __future__ import annotations
@@ -89,8 +90,9 @@ class ConsistentCut:
         return PartitionCopy(self._calls, self._destination, self._pace, place.message())
 
     async def _converge(self) -> ClusterCatalog:
+        has_transactions = False
         for number in range(_ROUNDS_MAX):
-            has_transactions = self._has_transactions()
+            has_transactions = has_transactions or self._has_transactions()
             if has_transactions and not self._commits.is_held:
                 self._since_commit_hold.clear()
                 await self._commits.begin()
@@ -98,13 +100,20 @@ class ConsistentCut:
             places = places_of(catalog.rows.topics)
             suspects = await self._unnumbered.possible_receivers(catalog.rows)
             found = await self._inspect(places)
+            if not has_transactions and any(now.last_transaction for now in found.values()):
+                has_transactions = True  # The captures may hold one of its dead letters.
+                continue
             outdated = {
                 place: topic
                 for place, topic in places.items()
-                if place in suspects
-                or self._is_outdated(place, topic, found.get(place), number)
-                or (has_transactions and self._misses_transactions(place, found.get(place)))
+                if place in suspects or self._is_outdated(place, topic, found.get(place), number)
             }
+            if any(found[place].letters_digest for place in outdated if place in found):
+                # The letters may come from a single-command commit, which passes the hold.
+                self._since_commit_hold.clear()
+            for place, topic in places.items():
+                if has_transactions and self._misses_transactions(place, found.get(place)):
+                    outdated[place] = topic
             if outdated:
                 holds_all = number >= _HOLD_ALL_FROM_ROUND
                 await self._hold(p for p, now in found.items() if holds_all or now.letters_digest)

@@ -291,3 +291,43 @@ def test_a_producer_from_before_the_restore_cannot_commit():
         await cluster.close()
 
     play(scenario)
+
+
+@pytest.mark.parametrize("is_during_hold", [False, pytest.param(True, marks=pytest.mark.longer)])
+def test_a_dead_letter_is_restored_only_with_the_rest_of_its_transaction(is_during_hold):
+    async def scenario(scene):
+        client, seen = scene.client, set()
+        await topics(client, "jobs", "dead")
+        await client.admin.create_subscription(
+            "jobs", "queue", kind="queue", dead_letter_topic="dead"
+        )
+
+        async def commit_and_reject():
+            async with client.transaction() as tx:
+                tx.send("jobs", b"rejected")
+                tx.send("jobs", b"waiting")
+            (job,) = await client.pull("jobs", "queue")
+            await client.settle([job.receipt], "dead_letter")
+            await asyncio.sleep(1)
+
+        async def commit_and_acknowledge():
+            await commit(client, b"earlier", "jobs")
+            await client.settle([one.receipt for one in await client.pull("jobs", "queue")])
+
+        first = commit_and_acknowledge if is_during_hold else commit_and_reject
+        between = await scene.between("jobs", "dead", first)
+
+        async def hook(request):
+            await between(request)
+            if is_late_capture(request):
+                seen.add("captured")
+            elif is_during_hold and seen == {"captured"}:
+                seen.add("committed")
+                await commit_and_reject()
+
+        await scene.create(hook)
+        async with scene.restored() as restored:
+            assert await values(restored, "dead") == [b"rejected"]
+            assert await drain(restored, "jobs") == [b"waiting"]
+
+    play(scenario)
