@@ -12,6 +12,7 @@ from tests.fuzz import (
     peer_messages,
     proxies,
     receipts,
+    redis,
     sqs,
 )
 from tests.fuzz.target import FuzzTarget
@@ -39,4 +40,6 @@ TARGETS: dict[str, FuzzTarget] = {
     "amqp-method": amqp.METHOD,
     "amqp-message": amqp.MESSAGE,
     "amqp-connection": amqp.CONNECTION,
+    "redis-parser": redis.PARSER,
+    "redis-connection": redis.CONNECTION,
 }

@@ -199,7 +199,9 @@ async def test_the_chart_passes_lint_and_names_this_release(tmp_path):
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == quorumq.__version__
 
 
-@pytest.mark.parametrize(("name", "port"), [("sqs", 9460), ("kafka", 9092), ("amqp", 5672)])
+@pytest.mark.parametrize(
+    ("name", "port"), [("sqs", 9460), ("kafka", 9092), ("amqp", 5672), ("redis", 6379)]
+)
 async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, port):
     for values in ([], [f"--set={name}=null"]):
         assert str(port) not in succeeded(helm_offline(tmp_path, "template", CHART, *values))

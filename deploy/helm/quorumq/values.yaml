@@ -57,11 +57,15 @@ kafka:
 amqp:
   enabled: false
 
+# Redis Streams, on port 6379 of the Service. With `tls`, that port takes rediss://.
+redis:
+  enabled: false
+
 # Load balancers that send a PROXY protocol header, version 1 or 2.
 proxyProtocol:
   # Their networks, such as 10.0.1.0/24. Connections from there need the header. Empty disables it.
   networks: []
-  # The ports behind them: grpc, http, sqs, kafka or amqp. Empty selects all.
+  # The ports behind them: grpc, http, sqs, kafka, amqp or redis. Empty selects all.
   listeners: []
   # Also accepts connections without the header from those networks.
   optional: false

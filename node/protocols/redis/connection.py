@@ -11,7 +11,7 @@ import asyncio
 import logging
 import socket
 from collections import deque
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
@@ -26,7 +26,7 @@ from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Reply
 from node.protocols.redis.parser import CommandParser, ProtocolError, size_of
 from node.protocols.redis.replies import encode, error_text
-from node.protocols.redis.session import ClientSession, as_reply
+from node.protocols.redis.session import ClientSession, SharedBySessions, as_reply
 from node.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
@@ -49,11 +49,11 @@ _NO_REPLY = object()
 class RedisConnection(ClientConnection):
     """Takes commands from the parser, starts each when its turn has come, and sends the replies."""
 
-    def __init__(self, server: ProtocolServer, table: Mapping[bytes, Command], number: int) -> None:
+    def __init__(self, server: ProtocolServer, shared: SharedBySessions) -> None:
         self._commands = CommandParser()
         super().__init__(server, self._commands, _LOGIN_OPERATION)
-        self.session = ClientSession(self, number, table)
-        self._table, self._xadd = table, table[b"XADD"]
+        self.session = ClientSession(self, shared)
+        self._table, self._xadd = shared.table, shared.table[b"XADD"]
         self._counted = server.counted
         self._replies: deque[asyncio.Future[Reply]] = deque()
         self._running: Command | None = None  # All of `_replies` belong to this command.
@@ -71,6 +71,7 @@ class RedisConnection(ClientConnection):
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
                 for option, value in _KEEPALIVE:
                     sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        self.session.shared.sessions[self.session] = None
         super().connection_made(transport)
 
     def eof_received(self) -> bool:
@@ -96,12 +97,14 @@ class RedisConnection(ClientConnection):
         intake.settle(is_full=is_full or self._has_eof)
 
     def resume_output(self) -> None:
+        self.session.output_resumed.set()
         self.advance()
 
     def shut_down(self, within_s: float) -> None:
         self.advance()
 
     def on_lost(self) -> None:
+        del self.session.shared.sessions[self.session]
         self.login.end()
         self.intake.stop_pausing()
         self.advance()  # A client that wants no replies may close after its last command.
@@ -182,6 +185,11 @@ class RedisConnection(ClientConnection):
     def _start(self, request: list[bytes]) -> bool:
         """Returns False if the command has to wait."""
         session = self.session
+        # A writer proves the login, so the usual XADD of a pipeline needs no further checks.
+        is_adding = self._running is self._xadd and session.writers and session.queued is None
+        if is_adding and request[0] == b"XADD" and len(request) >= -self._xadd.arity:
+            session.last_command = "xadd"
+            return self._start_xadd(request)
         try:
             command = find_command(self._table, request)
             if command.needs_login and not self.login.is_trusted:
@@ -248,7 +256,9 @@ class RedisConnection(ClientConnection):
         self._send(command.label, reply)
 
     def _start_call(self, command: Command, request: list[bytes]) -> bool:
-        ids = _ids_of(command, request)
+        ready = self._commands.ready
+        is_in_run = self._replies or (ready and ready[0][0] == request[0])
+        ids = _ids_of(command, request) if is_in_run else None
         if self._replies and (
             ids is None
             or len(self._replies) >= _OTHERS_IN_FLIGHT_MAX

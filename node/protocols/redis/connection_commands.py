@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from node.api.connections import client_text
 from node.auth.credentials import BearerToken, Credentials, Password
@@ -48,6 +48,8 @@ async def _hello(session: ClientSession, args: Sequence[bytes]) -> Reply:
             " HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and"
             " select the RESP protocol version at the same time"
         )
+    elif not session.client.login.is_complete:
+        await session.client.log_in(None)
     if name is not None:
         session.client.login.context.client.name = name
     session.version = version
@@ -152,7 +154,9 @@ def _switch(_session: ClientSession, args: Sequence[bytes]) -> Reply:
 def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
     """Shows only the caller's own connections, because seeing others needs a cluster right."""
     user = session.client.login.context.principal.name
-    found = [one for one in sessions_of(session) if one.client.login.context.principal.name == user]
+    found = [
+        one for one in session.shared.sessions if one.client.login.context.principal.name == user
+    ]
     args = args[1:]
     option = args[0].lower() if args else b""
     if option == b"type" and len(args) == 2:
@@ -165,13 +169,6 @@ def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
     elif args:
         raise CommandError(SYNTAX)
     return Text("".join(map(_description, found)))
-
-
-def sessions_of(session: ClientSession) -> Iterator[ClientSession]:
-    """Yields the sessions of the open connections of this process."""
-    for connection in session.client.server.connections:
-        if not getattr(connection, "is_lost", True):
-            yield vars(connection)["session"]
 
 
 def _description(session: ClientSession) -> str:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
-
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.output import LARGE_OUTPUT_BYTES
 from node.protocols.connection.server import ProtocolServer, ServerParts
 from node.protocols.redis.connection import RedisConnection
+from node.protocols.redis.session import SharedBySessions
 from node.protocols.redis.table import COMMANDS
 
 RECEIVING_BYTES_MAX = 96 << 20
@@ -24,8 +23,7 @@ class RedisServer(ProtocolServer):
             receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=LARGE_OUTPUT_BYTES
         )
         super().__init__("redis", node, port, idle_s=UNUSED_S_MAX, budget=budget)
-        self.since_ms = node.wall_ms()
-        self._numbers = itertools.count(1)
+        self._shared = SharedBySessions(COMMANDS, node.wall_ms())
 
     def new_connection(self) -> RedisConnection:
-        return RedisConnection(self, COMMANDS, next(self._numbers))
+        return RedisConnection(self, self._shared)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from node.api.topology import REPLICATION_FACTOR
 from node.protocols.redis.command import Command, find_command
-from node.protocols.redis.connection_commands import REDIS_VERSION, sessions_of
+from node.protocols.redis.connection_commands import REDIS_VERSION
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.key_commands import keys_of_topic
 from node.protocols.redis.parser import COMMAND_BYTES_MAX
@@ -33,7 +33,7 @@ def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 def _server(session: ClientSession) -> Iterator[tuple[str, object]]:
     node = session.node
-    uptime_s = max(0, node.wall_ms() - vars(session.client.server)["since_ms"]) // 1000
+    uptime_s = max(0, node.wall_ms() - session.shared.since_ms) // 1000
     yield from {
         "redis_version": REDIS_VERSION,
         "redis_mode": "standalone",
@@ -47,7 +47,7 @@ def _server(session: ClientSession) -> Iterator[tuple[str, object]]:
 
 
 def _clients(session: ClientSession) -> Iterator[tuple[str, object]]:
-    sessions = list(sessions_of(session))
+    sessions = session.shared.sessions
     yield "connected_clients", len(sessions)
     yield "blocked_clients", sum(one.is_blocked for one in sessions)
     yield "maxclients", session.node.config.redis_connections_max
@@ -158,7 +158,7 @@ def _described(command: Command) -> Reply:
 
 
 def _by_name(session: ClientSession) -> dict[bytes, Command]:
-    commands = session.table.values()
+    commands = session.shared.table.values()
     return {one.name.encode(): one for top in commands for one in (top, *top.subcommands.values())}
 
 
@@ -166,7 +166,7 @@ def _command_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
     known = _by_name(session)
     if len(args) > 1_000:
         raise CommandError("ERR COMMAND INFO takes 1000 names at most")
-    found = [known.get(name.lower()) for name in args[1:]] or session.table.values()
+    found = [known.get(name.lower()) for name in args[1:]] or session.shared.table.values()
     return [None if one is None else _described(one) for one in found]
 
 
@@ -179,7 +179,7 @@ def _command_list(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 def _command_keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
     try:
-        keys = find_command(session.table, args[1:]).keys_of(args[1:])
+        keys = find_command(session.shared.table, args[1:]).keys_of(args[1:])
     except CommandError as error:
         if "wrong number" in str(error):
             raise CommandError("ERR Invalid number of arguments specified for command") from None
@@ -190,7 +190,7 @@ def _command_keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 _COMMAND = (
-    Command("command|count", 2, lambda session, _args: len(session.table)),
+    Command("command|count", 2, lambda session, _args: len(session.shared.table)),
     Command("command|getkeys", -3, _command_keys),
     Command("command|info", -2, _command_info),
     Command("command|list", -2, _command_list),

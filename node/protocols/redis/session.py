@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +22,7 @@ from node.protocols.redis.replies import quoted
 from node.rpc.errors import RequestRefused, refused_of
 
 DATABASES = 16
+LARGE_READS_MAX = 2
 _PARTITION_KEY = re.compile(rb"(.*)#(0|[1-9][0-9]{0,3})", re.DOTALL)
 
 
@@ -47,11 +50,21 @@ class QueuedCommands:
     has_error: bool = False
 
 
+class SharedBySessions:
+    """Holds what all connections of a server have in common."""
+
+    def __init__(self, table: Mapping[bytes, Command], since_ms: int) -> None:
+        self.table, self.since_ms = table, since_ms
+        self.sessions: dict[ClientSession, None] = {}  # those whose sockets are open
+        self.client_ids = itertools.count(1)
+        self.large_reads = asyncio.Semaphore(LARGE_READS_MAX)
+
+
 class ClientSession:
     """Implements `handlers.Session`, and adds what the connection and key commands need."""
 
-    def __init__(self, client: Client, client_id: int, table: Mapping[bytes, Command]) -> None:
-        self.client, self.client_id, self.table = client, client_id, table
+    def __init__(self, client: Client, shared: SharedBySessions) -> None:
+        self.client, self.shared, self.client_id = client, shared, next(shared.client_ids)
         self.node = client.server.node
         self.api = self.node.api
         self.keys = self.api.admin.stream_keys
@@ -62,6 +75,8 @@ class ClientSession:
         self.library = {b"lib-name": "", b"lib-ver": ""}
         self.last_command = "NULL"
         self.is_blocked = False
+        self.output_resumed = asyncio.Event()
+        self._reads_much = False
         self.select(0)
 
     def new_context(self) -> RequestContext:
@@ -87,6 +102,20 @@ class ClientSession:
             return reply if command.is_local else await reply
         except Exception as failure:
             return as_reply(failure)
+        finally:
+            if self._reads_much:
+                self._reads_much = False
+                self.shared.large_reads.release()
+
+    async def await_room(self) -> None:
+        """Lets few commands at a time collect a large reply, and none while much is unread."""
+        if not self._reads_much:
+            await self.shared.large_reads.acquire()
+            self._reads_much = True
+            await asyncio.sleep(0)  # The reply of the previous holder is not counted yet.
+            while self.client.server.budget.is_congested:
+                self.output_resumed.clear()
+                await self.output_resumed.wait()
 
     # --- keys
 

@@ -119,7 +119,7 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
             done.update(zip(places, results, strict=True))
         if at in done:
             reply = done.pop(at)
-        elif (room <= 0 and "write" not in command.flags) or (room <= 0 and command.name in READS):
+        elif room <= 0 and (command.name in READS or "write" not in command.flags):
             reply = CommandError(f"ERR the reply to EXEC exceeds {EXEC_REPLY_BYTES_MAX} bytes")
         else:
             reply = await session.run(command, request)
@@ -164,13 +164,13 @@ def _atomic_places(requests: Requests, first: int) -> list[int]:
 
 
 async def _commit(session: ClientSession, requests: Requests) -> list[Reply]:
-    """Tries again if somebody else has acknowledged one of the entries meanwhile."""
+    """Tries again after an abort, as when somebody else has acknowledged an entry meanwhile."""
     await session.prepare(list(dict.fromkeys(request[1] for _, request in requests)))
     for _ in range(_ATTEMPTS_MAX - 1):
         try:
             return await _try_commit(session, requests)
         except RequestRefused as refused:
-            if refused.reason != "LEASE_LOST":
+            if refused.reason not in ("LEASE_LOST", "TRANSACTION_ABORTED"):
                 raise
     return await _try_commit(session, requests)
 

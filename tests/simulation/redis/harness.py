@@ -23,7 +23,7 @@ class ErrorReply(Exception):
         return hash(self.args)
 
 
-def encode_command(*args):
+def encode_command(*args: object) -> bytes:
     words = [one if isinstance(one, bytes) else str(one).encode() for one in args]
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 

@@ -82,7 +82,7 @@ http_listen: "{{ .Values.listenHost }}:9480"
 {{- $service := list $name (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (include "quorumq.host" .) }}
 http_allowed_hosts: {{ concat $service .Values.http.hosts | join "," | quote }}
 {{- end }}
-{{- /* After `helm upgrade --reuse-values` from an older chart, `sqs`, `kafka` and `amqp` may be missing. */}}
+{{- /* After `helm upgrade --reuse-values` from an older chart, `sqs`, `kafka`, `amqp` and `redis` may be missing. */}}
 {{- if (.Values.sqs).enabled }}
 sqs_listen: "{{ .Values.listenHost }}:9460"
 {{- end }}
@@ -91,6 +91,9 @@ kafka_listen: "{{ .Values.listenHost }}:9092"
 {{- end }}
 {{- if (.Values.amqp).enabled }}
 amqp_listen: "{{ .Values.listenHost }}:5672"
+{{- end }}
+{{- if (.Values.redis).enabled }}
+redis_listen: "{{ .Values.listenHost }}:6379"
 {{- end }}
 {{- if .Values.tls.secretName }}
 tls_mode: {{ .Values.tls.mode }}

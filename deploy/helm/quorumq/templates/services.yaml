@@ -38,3 +38,6 @@ spec:
     {{- if (.Values.amqp).enabled }}
     - {name: amqp, port: 5672, targetPort: amqp}
     {{- end }}
+    {{- if (.Values.redis).enabled }}
+    - {name: redis, port: 6379, targetPort: redis}
+    {{- end }}

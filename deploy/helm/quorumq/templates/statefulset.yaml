@@ -112,6 +112,9 @@ spec:
             {{- if (.Values.amqp).enabled }}
             - {name: amqp, containerPort: 5672}
             {{- end }}
+            {{- if (.Values.redis).enabled }}
+            - {name: redis, containerPort: 6379}
+            {{- end }}
           # /healthz succeeds while a node waits for its peers, which a restart would not help.
           startupProbe:
             httpGet:

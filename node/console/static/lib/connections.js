@@ -3,7 +3,14 @@
 import { href } from "./router.js";
 
 /** @type {Record<string, string>} */
-export const PROTOCOLS = { amqp: "AMQP", kafka: "Kafka", grpc: "gRPC", http: "HTTP", sqs: "SQS" };
+export const PROTOCOLS = {
+  amqp: "AMQP",
+  kafka: "Kafka",
+  grpc: "gRPC",
+  http: "HTTP",
+  redis: "Redis",
+  sqs: "SQS",
+};
 
 /** @param {Api.ConnectionInfo} connection */
 export function addressOf({ host, port }) {

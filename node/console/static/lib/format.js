@@ -151,5 +151,5 @@ export function parseQuantity(text, kind) {
 
 /** @param {string} protocol A key of NodeInfo.protocol_endpoints. */
 export function protocolLabel(protocol) {
-  return { amqp: "AMQP", kafka: "Kafka", sqs: "Amazon SQS" }[protocol] ?? protocol;
+  return { amqp: "AMQP", kafka: "Kafka", redis: "Redis", sqs: "Amazon SQS" }[protocol] ?? protocol;
 }

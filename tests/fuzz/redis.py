@@ -1,0 +1,149 @@
+"""Fuzzes the Redis request path: the parser, and a connection with all command handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from logging.handlers import BufferingHandler
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any, cast
+
+from node.api.context import RequestContext
+from node.api.ticket import Ticket
+from node.auth.options import AuthMode
+from node.config import NodeConfig
+from node.observability.counters import NodeCounters
+from node.protocols.connection.listener import Port
+from node.protocols.connection.registry import ConnectionRegistry
+from node.protocols.connection.server import ServerParts
+from node.protocols.redis.parser import CommandParser, ProtocolError
+from node.protocols.redis.server import RedisServer
+from node.protocols.redis.table import COMMANDS
+from node.rpc.errors import RequestRefused
+from tests.fuzz.target import FuzzTarget
+from tests.simulation.loop import run_simulation
+from tests.simulation.redis.harness import WireClient, encode_command
+
+# Each script is valid on an empty node.
+SCRIPTS = (
+    "HELLO 3 SETNAME a; CLIENT SETINFO LIB-NAME b; CLIENT LIST; SELECT 1; PING x; RESET; TIME",
+    "INFO; CONFIG GET m*[a-z]?; COMMAND INFO xadd; COMMAND GETKEYS XREAD STREAMS a 0; WAIT 1 0",
+    "EXISTS a b#1; TYPE a; KEYS [^a]*; SCAN 0 MATCH * COUNT 5; DEL c; DBSIZE; WAITAOF 1 1 0",
+    "MULTI; XADD a NOMKSTREAM MAXLEN ~ 5 LIMIT 9 1-* f v; XACK a g 1-1; XLEN a; EXEC",
+    "XRANGE a (1-1 + COUNT 2; XREAD COUNT 1 BLOCK 5 STREAMS a b $ 0; XTRIM a MINID = 4 ACKED",
+    "XDEL a 1 2; XDEL a 3; XDELEX a DELREF IDS 1 1-1; XACK a g 1; XACK a g 2; QUIT",
+)
+_WORDS = (
+    *COMMANDS,
+    *(b"\r\n", b"*-1\r\n", b"$-1\r\n", b"*2147483647\r\n", b"$33554433\r\n", b'"\\x41"', b"'"),
+    *(b"18446744073709551615", b"9223372036854775807", b"GROUP", b"IDLE", b"IDMP", b"CLAIM"),
+)
+_CONFIG = NodeConfig(node_id=1, data_dir=Path("unused"))
+
+
+def parse_all(pieces: list[bytes]) -> tuple[list[list[bytes]], str]:
+    """Returns the commands, and the error that ended them."""
+    parser, commands = CommandParser(), list[list[bytes]]()
+    try:
+        for piece in pieces:
+            parser.feed(piece)
+            while parser.parse(is_trusted=True):
+                commands += parser.ready
+                parser.ready.clear()
+    except ProtocolError as error:
+        return commands, str(error)
+    return commands, ""
+
+
+def check_parser(data: bytes) -> bool:
+    """Requires the same result from both paths of the parser, whatever the read boundaries."""
+    commands, error = parse_all([data])
+    assert parse_all([data[at : at + 3] for at in range(0, len(data), 3)]) == (commands, error)
+    assert parse_all([encode_command(*command) for command in commands]) == (commands, "")
+    return not error
+
+
+class _NoStreams:
+    """Stands for the API of a broker in which no stream exists or can be created."""
+
+    def __getattr__(self, _name: str) -> Any:
+        async def refuse(*_: object, **__: object) -> None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "there is no such topic")
+
+        return refuse
+
+    async def _nothing(self, *_: object) -> list[object]:
+        return []
+
+    async def find(self, names: list[str], _context: object) -> list[None]:
+        return [None] * len(names)
+
+    def partitions(self, *_: object) -> int:
+        return 0
+
+    def known_topics(self, *_: object) -> list[object]:
+        return []
+
+    ensure_version = catch_up = topics = _nothing
+    catalog_change = asyncio.Event
+    active_nodes = known_topics
+
+
+async def _anyone(operation: str, context: RequestContext) -> Ticket:
+    return Ticket(operation, context)
+
+
+def check_connection(data: bytes) -> bool:
+    """Requires that no handler fails with a bug, and that nothing is left after the client."""
+
+    async def run(_random: Random) -> bool:
+        failures, streams = list[BaseException](), _NoStreams()
+        api = SimpleNamespace(
+            callers=SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone),
+            admin=SimpleNamespace(stream_keys=streams, topology=streams),
+            stream_entries=streams,
+            stream_groups=streams,
+        )
+        node = ServerParts(
+            config=_CONFIG,
+            version="",
+            api=cast("Any", api),
+            counters=NodeCounters(),
+            registry=ConnectionRegistry(),
+            cluster_id=str,
+            wall_ms=int,
+            random_bytes=bytes,
+            on_failure=lambda _, error: failures.append(error),
+        )
+        server = RedisServer(node, Port(connections_max=0))
+        client = cast("Any", WireClient)(server, ("10.0.0.1", 1))
+        client.write(data)
+        await asyncio.sleep(1.0)
+        client.close()
+        await client.socket.connection.closed
+        await server.tasks.join()
+        assert not failures
+        assert not bugs.buffer
+        assert (server.budget.receiving.total, server.budget.sending.total) == (0, 0)
+        return not server.counted.errors
+
+    bugs, logger = BufferingHandler(1_000_000), logging.getLogger("node.rpc.errors")
+    logger.addHandler(bugs)
+    try:
+        return bool(run_simulation(run, seed=1))
+    finally:
+        logger.removeHandler(bugs)
+
+
+def _seeds() -> list[bytes]:
+    scripts = [[line.split() for line in script.split(";")] for script in SCRIPTS]
+    return [
+        *(b"".join(encode_command(*command) for command in script) for script in scripts),
+        encode_command("ECHO", b"\r\n$1\r\n") + b"\r\n*0\r\nECHO \"a\\x41\\n\"\r\nECHO 'b\\''\n",
+    ]
+
+
+PARSER = FuzzTarget(check_parser, _seeds, words=_WORDS)
+CONNECTION = FuzzTarget(check_connection, _seeds, words=_WORDS)

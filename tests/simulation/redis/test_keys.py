@@ -1,0 +1,55 @@
+"""Checks how keys map to topics, and the commands that list and delete them."""
+
+import pytest
+
+from node.api.context import RequestContext
+from node.protocols.redis import key_commands
+from quorumq.v1 import admin_pb2 as pb
+from tests.simulation.redis.harness import ErrorReply, simulate
+
+
+def test_any_key_works_and_only_streams_can_be_deleted(monkeypatch):
+    monkeypatch.setattr(key_commands, "_SCANNED_TOPICS_MIN", 2)
+    keys = [b"", b"a:b/c", b"\xff", b"k" * 1_024, b"orders#2"]
+
+    async def scenario(cluster):
+        client, admin = cluster.connect(), cluster.nodes[1].services.api.admin
+        orders = pb.CreateTopicRequest(name="orders", config={"partitions": 2})
+        await admin.create_topic(orders, RequestContext())
+        for key in (*keys, "orders#1"):
+            await client.call("XADD", key, "1", "f", "v")
+        assert await client.pipeline(["XLEN", "orders#0"], ["XLEN", "orders#1"]) == [0, 1]
+        with pytest.raises(ErrorReply, match=r"^WRONGTYPE .*'orders#0' to 'orders#1'"):
+            await client.call("XLEN", "orders")
+        scanned, cursor = [], None
+        while cursor != b"0":
+            cursor, some = await client.call("SCAN", cursor or 0)
+            scanned += some
+        assert sorted(scanned) == sorted([*keys, b"orders#0", b"orders#1"])
+        assert await client.call("EXISTS", "orders#1", "orders#3", "", "") == 3
+        with pytest.raises(ErrorReply, match="not created through Redis"):
+            await client.call("DEL", "", "orders#0")
+        change = pb.AlterTopicRequest(name="a.3Ab.2Fc.esc", config={"retention_ms": 60_000})
+        change.update_mask.paths.append("retention_ms")
+        await admin.alter_topic(change, RequestContext())
+        assert await client.call("DEL", "", "", "a:b/c", "missing") == 2
+        assert await client.call("FLUSHALL") == "OK"
+        assert await client.call("KEYS", "*") == [b"orders#0", b"orders#1"]
+
+    simulate(scenario, nodes=1)
+
+
+def test_databases_are_namespaces():
+    async def scenario(cluster):
+        client = cluster.connect()
+        for database in (0, 1, 2):
+            await client.pipeline(["SELECT", database], ["XADD", "s", "1", "f", database])
+        catalog = cluster.brokers()[0].controller.catalog
+        assert sorted(topic.name for topic in catalog.topics()) == ["db2/s", "default/s", "shop/s"]
+        await client.call("FLUSHDB")
+        assert (await client.call("INFO", "keyspace")).split()[2:] == [
+            b"db%d:keys=1,expires=0,avg_ttl=0" % n for n in (0, 1)
+        ]
+        assert await client.send("SELECT", 16) == ErrorReply("ERR DB index is out of range")
+
+    simulate(scenario, nodes=1, settings={"redis_databases": ("default", "shop")})
