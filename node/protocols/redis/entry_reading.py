@@ -62,6 +62,7 @@ class EntryList:
                 request.last_id = pack_id(last_id - 1)
             else:
                 request.first_id = pack_id(last_id + 1)
+            await session.await_room()
             request.count_max, request.wait_ms = count_max and count_max - self.count, 0
             page = await read_page(session, key, request)
         return self

@@ -59,6 +59,9 @@ class Session(Protocol):
 
     def new_context(self) -> RequestContext: ...
 
+    async def await_room(self) -> None:
+        """Waits until the node has the memory for a reply of more than one page."""
+
     def stream(self, key: bytes) -> tuple[str, int]:
         """Returns the topic and the partition that a key names, whether or not they exist."""
 

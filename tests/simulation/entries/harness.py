@@ -50,6 +50,9 @@ class Caller:
         topic, _, partition = key.decode().partition("#")
         return topic, int(partition or 0)
 
+    async def await_room(self) -> None:
+        pass
+
     async def create_stream(self, key: bytes) -> None:
         with suppress(RequestRefused):
             request = admin_pb2.CreateTopicRequest(name=key.decode())
