@@ -36,6 +36,7 @@ class StepSource:
     def prologue(self) -> list[list[Command]]:
         keys = ("low", "high", "clock")
         commands = [["XGROUP", "CREATE", key, "g1", "0", "MKSTREAM"] for key in keys]
+        commands += [["XCFGSET", key, "IDMP-DURATION", 3600] for key in keys[1:]]
         commands.append(["XADD", "high", _FIRST_MS["high"], "a", "1"])
         return [[_encoded(command)] for command in commands]
 
@@ -249,7 +250,8 @@ class StepSource:
         )
 
     def _idempotence(self) -> list[Any]:
-        if self._chance(0.4):
+        # Redis expires such a record by the time in its id, so a background task removes a low one.
+        if self._key != "low" and self._chance(0.6):
             return ["XIDMPRECORD", self._key, "p1", self._one("i1", "i4"), self._id()]
         duration = self._maybe(0.6, "IDMP-DURATION", self._one(0, 1000, 2000))
         size = self._maybe(0.6, "IDMP-MAXSIZE", self._one(0, 2, 50))
