@@ -60,6 +60,10 @@ class MeasuredCluster(Protocol):
     def amqp_urls(self) -> dict[int, str]:
         """Where nodes serve AMQP 0-9-1, by node id; empty unless it was asked for."""
 
+    @property
+    def redis_endpoints(self) -> dict[int, str]:
+        """Where nodes serve the Redis protocol, by node id; empty unless it was asked for."""
+
     async def kill(self, node_id: int) -> None: ...
     async def start(self, node_id: int) -> None:
         """Returns before the node is ready."""
@@ -92,6 +96,7 @@ class LaunchedCluster:
         sqs: bool = False,
         kafka: bool = False,
         amqp: bool = False,
+        redis: bool = False,
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self.access = self.root_access = BenchAccess()
@@ -100,6 +105,7 @@ class LaunchedCluster:
         self._sqs = sqs
         self._kafka = kafka
         self._amqp = amqp
+        self._redis = redis
         self._nodes = nodes
         self._environment = dict(environment or {})
         self._settings = dict(settings or {})
@@ -146,6 +152,11 @@ class LaunchedCluster:
         nodes = self._status["nodes"] if self._amqp else {}
         return {int(i): node["amqp_url"] for i, node in nodes.items()}
 
+    @property
+    def redis_endpoints(self) -> dict[int, str]:
+        nodes = self._status["nodes"] if self._redis else {}
+        return {int(i): node["redis_url"].partition("://")[2] for i, node in nodes.items()}
+
     async def kill(self, node_id: int) -> None:
         await self._ask(f"kill {node_id}")
 
@@ -166,6 +177,7 @@ class LaunchedCluster:
         arguments += ["--sqs"] if self._sqs else []
         arguments += ["--kafka"] if self._kafka else []
         arguments += ["--amqp"] if self._amqp else []
+        arguments += ["--redis"] if self._redis else []
         for name, value in self._settings.items():
             arguments += ["--set", f"{name}={value}"]
         self._process = await asyncio.create_subprocess_exec(
@@ -232,6 +244,7 @@ class ExternalCluster:
         self.sqs_urls: dict[int, str] = {}
         self.kafka_endpoints: dict[int, str] = {}
         self.amqp_urls: dict[int, str] = {}
+        self.redis_endpoints: dict[int, str] = {}
 
     async def kill(self, node_id: int) -> None:
         raise ClusterFailed(f"node {node_id} of an external cluster is not ours to kill")

@@ -37,6 +37,7 @@ class Options:
     sqs: bool = False
     kafka: bool = False
     amqp: bool = False
+    redis: bool = False
 
     def cluster(self) -> MeasuredCluster:
         if self.external:
@@ -49,6 +50,7 @@ class Options:
             sqs=self.sqs,
             kafka=self.kafka,
             amqp=self.amqp,
+            redis=self.redis,
         )
 
 
@@ -73,10 +75,11 @@ async def measure(
         if options.external:
             raise ClusterFailed("this scenario uses SQS, so it needs a cluster of its own")
         options = replace(options, sqs=True)
-    if SCENARIOS[scenario].kafka or SCENARIOS[scenario].amqp:
+    needs = SCENARIOS[scenario]
+    if needs.kafka or needs.amqp or needs.redis:
         if options.external or options.secure or options.nodes < REPLICATION_FACTOR_MAX:
             raise ClusterFailed("this scenario needs three or more plaintext nodes of its own")
-        options = replace(options, kafka=SCENARIOS[scenario].kafka, amqp=SCENARIOS[scenario].amqp)
+        options = replace(options, kafka=needs.kafka, amqp=needs.amqp, redis=needs.redis)
     async with options.cluster() as cluster:
         setup = Setup(
             cluster=cluster,

@@ -42,7 +42,7 @@ class Scenario:
     """`sizes`: the shares of its full size that it is measured at, a line each. `settings`: node
     settings that it runs with, unless `--set` overrides them. `secure`: it implies `--secure`.
     `http`: its nodes serve the HTTP API. `sqs`: they serve the SQS protocol. `kafka`: they
-    serve the Kafka protocol. `amqp`: they serve AMQP 0-9-1."""
+    serve the Kafka protocol. `amqp`: they serve AMQP 0-9-1. `redis`: they serve Redis Streams."""
 
     meaning: str
     targets: tuple[Target, ...]
@@ -53,6 +53,7 @@ class Scenario:
     sqs: bool = False
     kafka: bool = False
     amqp: bool = False
+    redis: bool = False
 
 
 # Buffers that fill slowly, and a constant on the disk, would hide growth.
@@ -233,6 +234,11 @@ SCENARIOS: Mapping[str, Scenario] = {
         "memory of a node with 1,000 AMQP connections, each with a consumer",
         (Target("rss_mb", "<=", 400),),
         amqp=True,
+    ),
+    "redis-backlog": Scenario(
+        "memory with a Redis stream of 10,000,000 entries, of which 1,000,000 are pending",
+        (Target("rss_mb", "<=", 400),),
+        redis=True,
     ),
     "restart": Scenario(
         "restart time of a killed node with 1,000,000 records",

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from jepsen.history import NEMESIS, HistoryEvent, read_history
 
-WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send", "amqp-publish", "transact")
+WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send", "amqp-publish", "transact", "redis-add")
 LAST_LOOK = ("drain", "bank-close", "read-replica")
 SLICE_S = 0.5
 SLICES_MAX = 400
@@ -203,6 +203,8 @@ class RunFigures:
                 part.ends["settled"] += len(event["value"])
             elif f in ("sqs-delete", "amqp-ack"):
                 part.ends["settled"] += len(event["value"]["values"])
+            elif f == "redis-ack":
+                part.ends["settled"] += event["value"]["count"]
         if partition is not None:
             self._waiting[partition] -= 1
         elif f == "enqueue" and kind == "ok":  # a key decided

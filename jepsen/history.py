@@ -105,6 +105,20 @@ client sent it. A `fail` means that the node closed the channel or returned a me
     bank-close    null → {topic: {partition: end offset}} while no transaction is unfinished
     read-replica  as for log, up to those offsets
 
+**redis**: each connection is a process and a consumer. Every value has a {stream}, and `entries`
+are [[id, value], …]. A `fail` means that the node replied with an error that is not temporary.
+
+    redis-add     {values, atomic: whether in a MULTI} → the same and {ids}
+    redis-read    {after: id} → the same and {entries, is_complete: whether it reached the end}
+    redis-deliver {} → {entries} that are new to the group
+    redis-ack     {ids} → the same and {count} of those that were pending
+    redis-abandon {ids} that the consumer makes look idle, so that one claim can win each
+    redis-claim   {} → {entries} that were idle
+    redis-pending {} → {ids} in a part of the pending list
+    redis-scan    {} → {entries} of the whole stream, at the start of the drain
+    redis-sweep   {} → {entries} that the drain claimed, whether or not they were idle
+    drain         null → []: with its `ok` the groups have no new or pending entries
+
 **registers**:
 
     read          [register, null] → [register, value]; null: it was never written

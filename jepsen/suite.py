@@ -42,16 +42,16 @@ FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 WORKERS = ("--nodes=3", "--workers=2", "--partitions=6")
 SUITES = {
-    # Every protocol meets faults once. Kafka and AMQP share the last run.
+    # Every protocol meets faults once. Kafka, AMQP and Redis share the last run.
     "ci": (
         CI_SECONDS,
         (
             Mix("queue,bank", "kill:leaders", SECURE),
             Mix("sqs", "kill:leader,partition", seconds=20),
             Mix(
-                "log,groups,compaction,growth,amqp",
+                "log,groups,compaction,growth,amqp,redis",
                 THREE_FAULTS,
-                (*KAFKA, IN_TURN, "--rate=750"),
+                (*KAFKA, IN_TURN, "--rate=840"),
                 30,
             ),
         ),
@@ -87,6 +87,8 @@ SUITES = {
             Mix("compaction,growth,growth-groups", "kill,partition", ("--rate=450",)),
             Mix("amqp", THREE_FAULTS, (IN_TURN,)),
             Mix("amqp", "kill,partition", SECURE),
+            Mix("redis", THREE_FAULTS, (IN_TURN,)),
+            Mix("redis", "kill,partition,clock", SECURE),
             Mix("log", "kill,partition", FIVE_REPLICAS),
             Mix("keys", "partition,pause"),
             Mix("bank", FOUR_FAULTS, (IN_TURN,)),

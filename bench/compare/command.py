@@ -55,11 +55,12 @@ def compare(
     page: Path | None,
     report_only: bool,
 ) -> None:
-    """Measure quorumq in alternation with RabbitMQ and Kafka. By default, all comparisons run.
+    """Measure quorumq in alternation with RabbitMQ, Kafka and Redis. By default, all are run.
 
     `rabbitmq` and `kafka` drive each broker with its own client. `kafka-protocol` drives quorumq
     and Kafka with the same Kafka client, and `amqp-protocol` drives quorumq and RabbitMQ with the
-    same AMQP client. `floor` is a replicated, flushed write in Python without Raft or a broker.
+    same AMQP client. `redis-protocol` does likewise with Redis, which has two replicas and flushes
+    every write. `floor` is a replicated, flushed write in Python without Raft or a broker.
     """
     for peer in peers:
         if not selected_workloads(peer, names):

@@ -19,7 +19,7 @@ class PeerRelease:
     client_version: str
 
     def __str__(self) -> str:
-        return f"{self.name} {self.version} with {self.client} {self.client_version}"
+        return f"{self.name} {self.version} with {self.client} {self.client_version}".rstrip()
 
 
 PEERS = {
@@ -27,9 +27,11 @@ PEERS = {
     "kafka": PeerRelease("Kafka", "4.4.0", "confluent-kafka", "2.16.2"),
 }
 # In these comparisons quorumq is driven by the peer's client too.
-KAFKA_PROTOCOL, AMQP_PROTOCOL = SAME_CLIENT = ("kafka-protocol", "amqp-protocol")
+SAME_CLIENT = ("kafka-protocol", "amqp-protocol", "redis-protocol")
+KAFKA_PROTOCOL, AMQP_PROTOCOL, REDIS_PROTOCOL = SAME_CLIENT
 PEERS[KAFKA_PROTOCOL] = PEERS["kafka"]
 PEERS[AMQP_PROTOCOL] = replace(PEERS["rabbitmq"], client="amqp091-go", client_version="1.17.0")
+PEERS[REDIS_PROTOCOL] = PeerRelease("Redis", "8.8.0", "a minimal client", "")
 FLOOR = "floor"  # This peer is part of the benchmark, so it needs no installation.
 COMPARISONS = (*PEERS, FLOOR)
 AMQP_CLIENT_SOURCES = Path(__file__).with_name("amqp_client")
@@ -51,10 +53,10 @@ def require(*programs: str) -> None:
 
 def install(peer: str, cache: Path) -> None:
     release, broker, client = PEERS[peer], broker_folder(peer, cache), client_folder(peer, cache)
-    if peer in ("rabbitmq", AMQP_PROTOCOL):
+    if peer in ("rabbitmq", AMQP_PROTOCOL, REDIS_PROTOCOL):
         command = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(broker)]
         command += ["--override-channels", "--channel", "conda-forge"]
-        command += [f"rabbitmq-server=={release.version}"]
+        command += [f"{release.name.lower()}-server=={release.version}"]
     else:
         require("java")
         command = ["mvn", "--quiet", "--batch-mode", "-f", str(Path(__file__).with_name("pom.xml"))]
@@ -63,9 +65,9 @@ def install(peer: str, cache: Path) -> None:
     install_once(broker, command)
     if peer == AMQP_PROTOCOL:
         build_amqp_client(cache)
-        return
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(client)]
-    install_once(client, [*pip, f"{release.client}=={release.client_version}"])
+    elif peer != REDIS_PROTOCOL:
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(client)]
+        install_once(client, [*pip, f"{release.client}=={release.client_version}"])
 
 
 def amqp_client_program(cache: Path) -> Path:

@@ -19,6 +19,7 @@ from bench.compare.install import (
     AMQP_PROTOCOL,
     FLOOR,
     KAFKA_PROTOCOL,
+    REDIS_PROTOCOL,
     SAME_CLIENT,
     amqp_client_program,
     broker_folder,
@@ -28,6 +29,8 @@ from bench.compare.kafka_cluster import kafka_cluster
 from bench.compare.listener_nodes import ListenerNodes
 from bench.compare.native_driver import QuorumqDriver
 from bench.compare.rabbitmq_cluster import rabbitmq_cluster, rabbitmq_pids
+from bench.compare.redis_driver import ListenerDriver, replicated_redis
+from bench.compare.redis_workloads import redis_workloads
 from bench.compare.report import ComparisonRow
 from bench.compare.targets import RELATIVE_SPEEDS_MIN
 from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
@@ -35,7 +38,8 @@ from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
 
 def selected_workloads(peer: str, names: Sequence[str]) -> list[ComparedWorkload]:
     """Returns the peer's workloads that have these names, or all of them without names."""
-    workloads = amqp_workloads() if peer == AMQP_PROTOCOL else workloads_for(peer)
+    special = {AMQP_PROTOCOL: amqp_workloads, REDIS_PROTOCOL: redis_workloads}
+    workloads = special[peer]() if peer in special else workloads_for(peer)
     return [workload for workload in workloads if not names or workload.name in names]
 
 
@@ -63,7 +67,7 @@ async def compare_with(
                 )
                 for driver, theirs in zip(drivers[1:], others, strict=True)
             ]
-        if names or peer not in SAME_CLIENT:
+        if names or peer not in (KAFKA_PROTOCOL, AMQP_PROTOCOL):
             return rows, {}
         return rows, {driver.name: await _peak_memory_mb(driver) for driver in drivers}
 
@@ -106,13 +110,17 @@ async def _measure(
 @asynccontextmanager
 async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
     """Starts both clusters and yields their drivers, quorumq's first."""
-    is_amqp = peer == AMQP_PROTOCOL
-    async with LaunchedCluster(nodes=NODES, kafka=peer == KAFKA_PROTOCOL, amqp=is_amqp) as cluster:
+    is_kafka, is_amqp, is_redis = (peer == name for name in SAME_CLIENT)
+    async with LaunchedCluster(nodes=NODES, kafka=is_kafka, amqp=is_amqp, redis=is_redis) as cluster:
         native = QuorumqDriver(cluster.servers)
         with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
             if peer == FLOOR:
                 async with floor_cluster(Path(folder)) as floor:
                     yield [QuorumqDriver(cluster.servers, subscribed=False), floor]
+                return
+            if is_redis:
+                async with replicated_redis(cache, Path(folder)) as redis:
+                    yield [ListenerDriver(cluster), redis]
                 return
             # The drivers are imported late, so that they use the client libraries in the cache.
             sys.path.insert(0, str(client_folder(peer, cache)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from bench.compare.install import AMQP_PROTOCOL, FLOOR, KAFKA_PROTOCOL
+from bench.compare.install import AMQP_PROTOCOL, FLOOR, KAFKA_PROTOCOL, REDIS_PROTOCOL
 
 RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
     FLOOR: {"single": 1 / 1.6},
@@ -24,4 +24,5 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
         "16-workers-limits": 1,
         "get": 1,
     },
+    REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 1},
 }

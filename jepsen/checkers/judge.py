@@ -17,6 +17,7 @@ from jepsen.checkers.logs import LogChecker
 from jepsen.checkers.names import NameChecker
 from jepsen.checkers.queues import QueueChecker
 from jepsen.checkers.records import Handler, Records
+from jepsen.checkers.redis import RedisChecker
 from jepsen.checkers.registers import RegisterChecker
 from jepsen.checkers.sqs import SqsChecker
 from jepsen.history import NEMESIS, HistoryEvent
@@ -26,6 +27,7 @@ DEAD_LETTER = "dead-letter"
 SQS = "sqs"
 AMQP = "amqp"
 BANK = "bank"
+REDIS = "redis"
 COMPACTION = "compaction"
 GROWTH, GROWTH_GROUPS = "growth", "growth-groups"
 
@@ -77,6 +79,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [AmqpChecker()]
     if workload == BANK:
         return [BankChecker()]
+    if workload == REDIS:
+        return [RedisChecker()]
     is_compacted = workload == COMPACTION
     checkers: list[Checker] = [
         CoverageChecker(records),

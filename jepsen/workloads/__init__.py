@@ -15,6 +15,7 @@ from jepsen.workloads.growth import GrowthGroupsWorkload, GrowthWorkload
 from jepsen.workloads.kafka import KafkaCompactionWorkload, KafkaGroupsWorkload, KafkaLogWorkload
 from jepsen.workloads.log import LogWorkload
 from jepsen.workloads.producer_restart import ProducerRestartWorkload
+from jepsen.workloads.redis import RedisWorkload
 from jepsen.workloads.registers import RegistersWorkload
 from jepsen.workloads.sqs import SqsWorkload
 from jepsen.workloads.workload import KAFKA, Workload
@@ -31,6 +32,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "registers": RegistersWorkload,
     "sqs": SqsWorkload,
     "amqp": AmqpWorkload,
+    "redis": RedisWorkload,
     "compaction": CompactionWorkload,
     "growth": GrowthWorkload,
     "growth-groups": GrowthGroupsWorkload,
