@@ -11,7 +11,17 @@ from pathlib import Path
 
 from jepsen.history import NEMESIS, HistoryEvent, read_history
 
-WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send", "amqp-publish", "transact", "redis-add")
+WRITES = (
+    "send",
+    "enqueue",
+    "append",
+    "write",
+    "cas",
+    "sqs-send",
+    "amqp-publish",
+    "transact",
+    "redis-add",
+)
 LAST_LOOK = ("drain", "bank-close", "read-replica")
 SLICE_S = 0.5
 SLICES_MAX = 400

@@ -51,7 +51,7 @@ SUITES = {
             Mix(
                 "log,groups,compaction,growth,amqp,redis",
                 THREE_FAULTS,
-                (*KAFKA, IN_TURN, "--rate=840"),
+                (*KAFKA, IN_TURN, "--rate=900"),
                 30,
             ),
         ),

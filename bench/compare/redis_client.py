@@ -122,7 +122,9 @@ class StreamClient:
 
 
 @asynccontextmanager
-async def stream_client(endpoint: str, key: str, *, needs_wait: bool) -> AsyncIterator[StreamClient]:
+async def stream_client(
+    endpoint: str, key: str, *, needs_wait: bool
+) -> AsyncIterator[StreamClient]:
     host, _, port = endpoint.rpartition(":")
     loop = asyncio.get_running_loop()
     transport, replies = await loop.create_connection(LineReceiver, host, int(port))

@@ -6,19 +6,16 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from bench.compare.install import install_once
+from bench.compare.install import PEERS, REDIS_PROTOCOL, broker_folder, install
 from bench.compare.processes import PeerProcess, spawned
 
-REDIS_VERSION = "8.8.0"
+REDIS_VERSION = PEERS[REDIS_PROTOCOL].version
 
 
 def install_redis(cache: Path) -> Path:
     """Returns the folder that holds redis-server and redis-cli. The first use needs micromamba."""
-    folder = cache / f"redis-{REDIS_VERSION}"
-    command = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(folder)]
-    command += ["--override-channels", "--channel", "conda-forge"]
-    install_once(folder, [*command, f"redis-server=={REDIS_VERSION}"])
-    return folder / "bin"
+    install(REDIS_PROTOCOL, cache)
+    return broker_folder(REDIS_PROTOCOL, cache) / "bin"
 
 
 @asynccontextmanager

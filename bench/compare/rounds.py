@@ -111,7 +111,9 @@ async def _measure(
 async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
     """Starts both clusters and yields their drivers, quorumq's first."""
     is_kafka, is_amqp, is_redis = (peer == name for name in SAME_CLIENT)
-    async with LaunchedCluster(nodes=NODES, kafka=is_kafka, amqp=is_amqp, redis=is_redis) as cluster:
+    async with LaunchedCluster(
+        nodes=NODES, kafka=is_kafka, amqp=is_amqp, redis=is_redis
+    ) as cluster:
         native = QuorumqDriver(cluster.servers)
         with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
             if peer == FLOOR:

@@ -346,7 +346,7 @@ ROOMS = (
         "jepsen",
         ("jepsen",),
         ("jepsen", "quorumq"),
-        (*GRPC, "boto3", "botocore", "click", "confluent_kafka", "pika", "rich", "uvloop"),
+        (*GRPC, "boto3", "botocore", "click", "confluent_kafka", "pika", "redis", "rich", "uvloop"),
     ),
 )
 
