@@ -62,6 +62,11 @@ class StreamKeysApi:
         topic = self._catalog.topic_by_name(name)
         return topic.partitions if topic is not None and context.may_list(name) else 0
 
+    def is_stream(self, name: str) -> bool:
+        """Returns whether a Redis client has created a topic for which `partitions` is not 0."""
+        topic = self._catalog.topic_by_name(name)
+        return topic is not None and key_of_stream(topic) is not None
+
     def known_topics(self, context: RequestContext) -> list[Topic]:
         """Returns what the admitted caller may see, without waiting for recent changes."""
         return [topic for topic in self._catalog.topics() if context.may_list(topic.name)]

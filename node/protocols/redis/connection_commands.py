@@ -19,6 +19,7 @@ from node.rpc.errors import RequestRefused
 # Clients choose commands by this. It is the version whose stream commands are served.
 REDIS_VERSION = "8.8.0"
 
+_INT32_MAX = (1 << 31) - 1
 _DEFAULT_USER = b"default"
 _PRINTABLE = re.compile(rb"[!-~]*")
 _SPECIAL = "cannot contain spaces, newlines or special characters."
@@ -99,6 +100,9 @@ def _ping(_session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 def _select(session: ClientSession, args: Sequence[bytes]) -> Reply:
     database = parse_integer(args[0])
+    if not -_INT32_MAX - 1 <= database <= _INT32_MAX:
+        limits = f"{-_INT32_MAX - 1} and {_INT32_MAX}"
+        raise CommandError(f"ERR value is out of range, value must between {limits}")
     if not 0 <= database < DATABASES:
         raise CommandError("ERR DB index is out of range")
     session.select(database)

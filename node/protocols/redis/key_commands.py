@@ -123,7 +123,7 @@ async def _matching(topics: Iterable[Topic], pattern: bytes) -> list[bytes]:
             found.append(key)
         if count % _KEYS_PER_TURN == 0:
             await asyncio.sleep(0)
-    return found
+    return list(dict.fromkeys(found))  # An older stream may have the name of a partition.
 
 
 async def _keys(session: ClientSession, args: Sequence[bytes]) -> Reply:

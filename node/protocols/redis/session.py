@@ -130,10 +130,11 @@ class ClientSession:
         return f"{self.namespace}/{name_of(key)}"
 
     def stream(self, key: bytes) -> tuple[str, int]:
-        """Raises CommandError for a topic with several partitions, which is not one stream."""
+        """Raises CommandError for a topic with several partitions, which is not one stream.
+        The key that has created a topic keeps naming its first partition."""
         name = self.topic_name(key)
         partitions = self._partitions(name)
-        if partitions > 1:
+        if partitions > 1 and not self.keys.is_stream(name):
             raise CommandError(
                 f"WRONGTYPE the topic has {partitions} partitions, whose keys are"
                 f" '{quoted(key)}#0' to '{quoted(key)}#{partitions - 1}'"
@@ -145,16 +146,27 @@ class ClientSession:
         if (match := _PARTITION_KEY.fullmatch(key)) is None:
             return None
         name, partition = self.topic_name(match[1]), int(match[2])
-        return (name, partition) if self._partitions(name) > max(1, partition) else None
+        partitions = self._partitions(name)
+        # In Redis, the streams `orders` and `orders#0` have nothing to do with each other.
+        if partition >= partitions or (partitions == 1 and self.keys.is_stream(name)):
+            return None
+        return name, partition
 
     async def create_stream(self, key: bytes) -> None:
         name = self.topic_name(key)
         if self.stream(key)[0] == name:
+            self._refuse_future_partition(key)
             try:
                 await self.keys.create(name, key, self.new_context())
             except RequestRefused as refused:
                 if refused.reason != "ALREADY_EXISTS":
                     raise
+
+    def _refuse_future_partition(self, key: bytes) -> None:
+        """A stream of such a name would hide the partition once that is added."""
+        match = _PARTITION_KEY.fullmatch(key)
+        if match and (count := self._partitions(self.topic_name(match[1]))) > 1:
+            raise CommandError(f"ERR the topic '{quoted(match[1])}' has only {count} partitions")
 
     def _partitions(self, name: str) -> int:
         return self.keys.partitions(name, self.client.login.context)

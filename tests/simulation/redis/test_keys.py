@@ -10,7 +10,7 @@ from tests.simulation.redis.harness import ErrorReply, simulate
 
 def test_any_key_works_and_only_streams_can_be_deleted(monkeypatch):
     monkeypatch.setattr(key_commands, "_SCANNED_TOPICS_MIN", 2)
-    keys = [b"", b"a:b/c", b"\xff", b"k" * 1_024, b"orders#2"]
+    keys = [b"", b"a:b/c", b"\xff", b"k" * 1_024, b"other#2"]
 
     async def scenario(cluster):
         client, admin = cluster.connect(), cluster.nodes[1].services.api.admin
@@ -21,6 +21,8 @@ def test_any_key_works_and_only_streams_can_be_deleted(monkeypatch):
         assert await client.pipeline(["XLEN", "orders#0"], ["XLEN", "orders#1"]) == [0, 1]
         with pytest.raises(ErrorReply, match=r"^WRONGTYPE .*'orders#0' to 'orders#1'"):
             await client.call("XLEN", "orders")
+        with pytest.raises(ErrorReply, match="has only 2 partitions"):
+            await client.call("XADD", "orders#2", "1", "f", "v")
         scanned, cursor = [], None
         while cursor != b"0":
             cursor, some = await client.call("SCAN", cursor or 0)
@@ -53,3 +55,21 @@ def test_databases_are_namespaces():
         assert await client.send("SELECT", 16) == ErrorReply("ERR DB index is out of range")
 
     simulate(scenario, nodes=1, settings={"redis_databases": ("default", "shop")})
+
+
+def test_keys_outlast_the_addition_of_partitions():
+    async def scenario(cluster):
+        client, admin = cluster.connect(), cluster.nodes[1].services.api.admin
+        await admin.create_topic(pb.CreateTopicRequest(name="native"), RequestContext())
+        for key in ("native", "stream"):
+            await client.call("XADD", key, "1", "f", "v")
+        assert await client.pipeline(["XLEN", "native#0"], ["XLEN", "stream#0"]) == [1, 0]
+        for name in ("native", "stream"):
+            change = pb.AlterTopicRequest(name=name, config={"partitions": 2})
+            change.update_mask.paths.append("partitions")
+            await admin.alter_topic(change, RequestContext())
+        keys = ("native#0", "native#1", "stream", "stream#0", "stream#1")
+        assert await client.pipeline(*(["XLEN", key] for key in keys)) == [1, 0, 1, 1, 0]
+        assert await client.call("DEL", "stream") == 1
+
+    simulate(scenario, nodes=1)
