@@ -4096,6 +4096,7 @@ type GetRecordResponse struct {
 	AppendTimeMs  int64                  `protobuf:"varint,4,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
 	Record        *Record                `protobuf:"bytes,5,opt,name=record,proto3" json:"record,omitempty"`
 	LeaderEpoch   uint64                 `protobuf:"varint,6,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
+	EntryId       string                 `protobuf:"bytes,7,opt,name=entry_id,json=entryId,proto3" json:"entry_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4170,6 +4171,13 @@ func (x *GetRecordResponse) GetLeaderEpoch() uint64 {
 		return x.LeaderEpoch
 	}
 	return 0
+}
+
+func (x *GetRecordResponse) GetEntryId() string {
+	if x != nil {
+		return x.EntryId
+	}
+	return ""
 }
 
 type PartitionOffset struct {
@@ -5716,6 +5724,7 @@ type BrowsedRecord struct {
 	SessionId      string                 `protobuf:"bytes,8,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	LeaseId        uint64                 `protobuf:"varint,9,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
 	Record         *Record                `protobuf:"bytes,10,opt,name=record,proto3,oneof" json:"record,omitempty"`
+	EntryId        string                 `protobuf:"bytes,11,opt,name=entry_id,json=entryId,proto3" json:"entry_id,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -5818,6 +5827,13 @@ func (x *BrowsedRecord) GetRecord() *Record {
 		return x.Record
 	}
 	return nil
+}
+
+func (x *BrowsedRecord) GetEntryId() string {
+	if x != nil {
+		return x.EntryId
+	}
+	return ""
 }
 
 type BrowseRecordsResponse struct {
@@ -8713,6 +8729,7 @@ type RecordTrace struct {
 	Offset               uint64                 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
 	Presence             RecordPresence         `protobuf:"varint,4,opt,name=presence,proto3,enum=quorumq.v1.RecordPresence" json:"presence,omitempty"`
 	AppendTimeMs         int64                  `protobuf:"varint,5,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
+	EntryId              string                 `protobuf:"bytes,15,opt,name=entry_id,json=entryId,proto3" json:"entry_id,omitempty"`
 	Record               *Record                `protobuf:"bytes,6,opt,name=record,proto3,oneof" json:"record,omitempty"`
 	ValueBytes           *uint64                `protobuf:"varint,7,opt,name=value_bytes,json=valueBytes,proto3,oneof" json:"value_bytes,omitempty"`
 	Producer             *TracedProducer        `protobuf:"bytes,8,opt,name=producer,proto3,oneof" json:"producer,omitempty"`
@@ -8789,6 +8806,13 @@ func (x *RecordTrace) GetAppendTimeMs() int64 {
 		return x.AppendTimeMs
 	}
 	return 0
+}
+
+func (x *RecordTrace) GetEntryId() string {
+	if x != nil {
+		return x.EntryId
+	}
+	return ""
 }
 
 func (x *RecordTrace) GetRecord() *Record {
@@ -10359,7 +10383,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\x9b\b\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xa3\b\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -10396,7 +10420,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13_retention_consumedB\r\n" +
 	"\v_compactionB\x14\n" +
 	"\x12_compaction_lag_msB\x19\n" +
-	"\x17_tombstone_retention_msJ\x06\b\xe8\a\x10\xe9\a\"\xb9\x02\n" +
+	"\x17_tombstone_retention_msJ\x06\b\xe8\a\x10\xe9\aJ\x06\b\xe9\a\x10\xea\a\"\xb9\x02\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -10741,14 +10765,15 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12*\n" +
 	"\x11max_message_bytes\x18\x05 \x01(\rR\x0fmaxMessageBytesB\v\n" +
-	"\t_topic_id\"\xd9\x01\n" +
+	"\t_topic_id\"\xf4\x01\n" +
 	"\x11GetRecordResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x03 \x01(\x04R\x06offset\x12$\n" +
 	"\x0eappend_time_ms\x18\x04 \x01(\x03R\fappendTimeMs\x12*\n" +
 	"\x06record\x18\x05 \x01(\v2\x12.quorumq.v1.RecordR\x06record\x12!\n" +
-	"\fleader_epoch\x18\x06 \x01(\x04R\vleaderEpoch\"G\n" +
+	"\fleader_epoch\x18\x06 \x01(\x04R\vleaderEpoch\x12\x19\n" +
+	"\bentry_id\x18\a \x01(\tR\aentryId\"G\n" +
 	"\x0fPartitionOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"\x8e\x01\n" +
@@ -10901,7 +10926,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"_partitionB\x06\n" +
 	"\x04_keyB\x0f\n" +
 	"\r_header_valueB\b\n" +
-	"\x06_start\"\x8f\x03\n" +
+	"\x06_start\"\xaa\x03\n" +
 	"\rBrowsedRecord\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12$\n" +
@@ -10914,7 +10939,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"session_id\x18\b \x01(\tR\tsessionId\x12\x19\n" +
 	"\blease_id\x18\t \x01(\x04R\aleaseId\x12/\n" +
 	"\x06record\x18\n" +
-	" \x01(\v2\x12.quorumq.v1.RecordH\x01R\x06record\x88\x01\x01B\f\n" +
+	" \x01(\v2\x12.quorumq.v1.RecordH\x01R\x06record\x88\x01\x01\x12\x19\n" +
+	"\bentry_id\x18\v \x01(\tR\aentryIdB\f\n" +
 	"\n" +
 	"_due_at_msB\t\n" +
 	"\a_record\"t\n" +
@@ -11181,13 +11207,14 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\toriginals\x18\x02 \x03(\v2\x17.quorumq.v1.RecordTraceR\toriginals\x122\n" +
 	"\ascanned\x18\x03 \x03(\v2\x18.quorumq.v1.ScannedRangeR\ascanned\x12&\n" +
 	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x12*\n" +
-	"\x11from_dedup_window\x18\x05 \x01(\bR\x0ffromDedupWindow\"\x91\x05\n" +
+	"\x11from_dedup_window\x18\x05 \x01(\bR\x0ffromDedupWindow\"\xac\x05\n" +
 	"\vRecordTrace\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x03 \x01(\x04R\x06offset\x126\n" +
 	"\bpresence\x18\x04 \x01(\x0e2\x1a.quorumq.v1.RecordPresenceR\bpresence\x12$\n" +
-	"\x0eappend_time_ms\x18\x05 \x01(\x03R\fappendTimeMs\x12/\n" +
+	"\x0eappend_time_ms\x18\x05 \x01(\x03R\fappendTimeMs\x12\x19\n" +
+	"\bentry_id\x18\x0f \x01(\tR\aentryId\x12/\n" +
 	"\x06record\x18\x06 \x01(\v2\x12.quorumq.v1.RecordH\x00R\x06record\x88\x01\x01\x12$\n" +
 	"\vvalue_bytes\x18\a \x01(\x04H\x01R\n" +
 	"valueBytes\x88\x01\x01\x12;\n" +
