@@ -88,7 +88,7 @@ SUITES = {
             Mix("amqp", THREE_FAULTS, (IN_TURN,)),
             Mix("amqp", "kill,partition", SECURE),
             Mix("redis", THREE_FAULTS, (IN_TURN,)),
-            Mix("redis", "kill,partition,clock", SECURE),
+            Mix("redis", "kill,partition,clock", (*SECURE, IN_TURN)),
             Mix("log", "kill,partition", FIVE_REPLICAS),
             Mix("keys", "partition,pause"),
             Mix("bank", FOUR_FAULTS, (IN_TURN,)),
