@@ -12,6 +12,7 @@ from node.api.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
 from node.api.context import RequestContext
 from node.api.reply_topics import may_name_reply, reply_topic_rule
 from node.api.rules import AccessRule
+from node.api.stream_removal import authorize_removal, remove
 from node.api.ticket import Ticket
 from node.api.transactions import TransactionApi
 from node.auth.namespace_usage import NamespaceUsage
@@ -54,8 +55,8 @@ T = TypeVar("T")
 _PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
 _READ = AccessRule(Action.CONSUME)
 _DESCRIBE = AccessRule(Action.DESCRIBE)
-# These let a caller take entries away from all other readers.
-REMOVAL_RULES = (AccessRule(Action.PRODUCE), _READ)
+_QUALIFY = AccessRule(None)
+_CONFIGURE = (AccessRule(Action.PRODUCE), _READ)
 
 
 class EntryWriter:
@@ -141,8 +142,11 @@ class StreamEntriesApi:
         caller may then `queue` them."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
             may_trim = any(entry.trim is not None for entry in entries)
-            rules = REMOVAL_RULES if may_trim else (_PRODUCE,)
-            found, group_id = await self._find(ticket, topic, partition, rules)
+            if may_trim:  # A refused XADD must not create its stream.
+                await authorize_removal(self._admission, ticket, topic)
+            found, group_id = await self._find(ticket, topic, partition, (_PRODUCE,))
+            if may_trim:
+                await authorize_removal(self._admission, ticket, topic, found)
             await self._service.ensure_version()
             self._usage.check(found.name)
             for entry in entries:
@@ -193,10 +197,16 @@ class StreamEntriesApi:
         self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
     ) -> pb.EntryResult:
         """Makes any change other than an addition."""
-        with AS_REFUSALS, await self._admission.admit("DeleteEntries", context) as ticket:
-            _, group_id = await self._find(ticket, topic, partition, REMOVAL_RULES)
-            request = pb.ChangeEntriesRequest(change=change)
-            return await self._service.change(group_id, request, Deadline.of(context))
+        request, deadline = pb.ChangeEntriesRequest(change=change), Deadline.of(context)
+        if change.WhichOneof("kind") in ("configure", "remember"):
+            with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+                _, group_id = await self._find(ticket, topic, partition, _CONFIGURE)
+                return await self._service.change(group_id, request, deadline)
+        with AS_REFUSALS, await self._admission.admit("DeleteRecords", context) as ticket:
+            await authorize_removal(self._admission, ticket, topic)
+            found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
+            run = partial(self._service.change, group_id, request, deadline)
+            return await remove(self._admission, ticket, found, run)
 
     async def read(
         self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext

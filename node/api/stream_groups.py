@@ -13,6 +13,7 @@ from node.api.admin import AdminApi
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change
 from node.api.context import RequestContext
+from node.api.stream_removal import authorize_removal, remove
 from node.api.ticket import Ticket
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
@@ -203,13 +204,26 @@ class StreamGroupApi:
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
             await self._authorize(ticket, ref, Action.CONSUME)
             if step.kind == _Step.KIND_ACK_DELETE:
-                await self._authorize(ticket, ref._replace(name=""), Action.CONSUME, Action.PRODUCE)
+                await authorize_removal(self._admission, ticket, ref.topic)
+                return await self._in_group(ref, context, partial(self._remove, ticket, ref, run))
             if is_claim := step.kind in (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM):
                 await self._await_quota(ticket)
             outcome = await self._in_group(ref, context, run)
             if is_claim:
                 self._count_sent(outcome, context)
             return outcome
+
+    async def _remove(
+        self,
+        ticket: Ticket,
+        ref: GroupRef,
+        run: Callable[[Group], Awaitable[Outcome]],
+        group: Group,
+    ) -> Outcome:
+        topic = self._access.catalog.topic_by_name(full_name(ticket.context.qualify(ref.topic)))
+        if topic is None or group.group_id not in topic.group_ids:
+            raise RequestRefused("TOPIC_NOT_FOUND", f"{ref.topic} was deleted")
+        return await remove(self._admission, ticket, topic, partial(run, group))
 
     async def _seek(
         self, ref: GroupRef, context: RequestContext, run: Callable[[Group], Awaitable[Outcome]]

@@ -1,6 +1,7 @@
 """Checks that logins, rights, quotas and revocation apply to Redis connections."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -21,7 +22,11 @@ def run(tmp_path, monkeypatch):
 
     monkeypatch.setattr(asyncio, "to_thread", at_once)  # Virtual time would outrun a thread.
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
-    security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "root.token")
+    security = SecurityOptions(
+        mode=AuthMode.REQUIRED,
+        root_token_file=tmp_path / "root.token",
+        audit_file=tmp_path / "audit.log",
+    )
     return lambda scenario: simulate(
         lambda cluster: scenario(cluster, Secured(cluster, tmp_path)), nodes=1, security=security
     )
@@ -54,6 +59,56 @@ def test_a_connection_has_the_rights_of_its_latest_login(run):
         assert await codes(client, "RESET", "XLEN s") == ["", "NOAUTH"]
         await asyncio.sleep(LOGIN_S_MAX + 1)
         assert (client.is_closed, silent.is_closed) == (True, True)
+
+    run(scenario)
+
+
+def test_removing_records_of_another_protocols_topic_needs_delete_and_is_audited(run, tmp_path):
+    def removals(key):
+        lines = ("XDEL {} 1", "XDELEX {} IDS 1 2", "XACKDEL {} g IDS 1 3", "XTRIM {} MAXLEN 1")
+        return [line.format(key) for line in (*lines, "XSETID {} 9", "XADD {} MINID 9 * f v")]
+
+    def audited(outcome):
+        entries = map(json.loads, (tmp_path / "audit.log").read_text().splitlines())
+        return [
+            (one["principal"], one["request"]["topic"])
+            for one in entries
+            if (one["operation"], one["outcome"]) == ("DeleteRecords", outcome)
+        ]
+
+    async def scenario(cluster, setup):
+        await setup.topic("native")
+        shared = [f"{right} default/*" for right in ("produce", "consume")]
+        await setup.user("app", *shared)
+        await setup.user("owner", *shared, "delete default/native")
+        admin, app, owner = cluster.connect(), cluster.connect(), cluster.connect()
+        await admin.call("AUTH", ":token", ROOT_TOKEN)
+        await app.call("AUTH", setup.tokens["app"].secret)
+        await owner.call("AUTH", setup.tokens["owner"].secret)
+        for key in ("native", "own"):
+            await admin.call("XGROUP", "CREATE", key, "g", 0, "MKSTREAM")
+        for key in ("native", "own"):  # These also leave a writer in the connection's cache.
+            await app.pipeline(*(["XADD", key, n, "f", "v"] for n in range(1, 6)))
+            await app.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", key, ">")
+
+        assert await codes(app, *removals("native")) == ["NOPERM"] * 6
+        for line in removals("native"):
+            reply = await app.multi(line.split())
+            assert "lacks the right 'delete'" in str(reply)
+        assert await app.call("XLEN", "native") == 5
+        assert await codes(app, *removals("own"), "XTRIM missing MAXLEN 0") == [""] * 7
+        assert await app.call("XLEN", "own") == 1
+        assert audited("STARTED") == []
+
+        assert await codes(owner, *removals("native")) == [""] * 6
+        assert await app.call("XLEN", "native") == 1
+        assert audited("STARTED") == audited("OK") == [("owner", "default/native")] * 5
+
+        # The writer that could trim the stream does not serve the topic that replaces it.
+        await app.call("XADD", "own", "MAXLEN", 1, "*", "f", "v")
+        await admin.call("DEL", "own")
+        await setup.topic("own")
+        assert await codes(app, "XADD own MAXLEN 0 * f v", "XADD own * f v") == ["NOPERM", ""]
 
     run(scenario)
 
