@@ -14,6 +14,7 @@ TYPED += bench/sqs_client.py $(wildcard bench/scenarios/sqs*.py)
 TYPED += $(wildcard bench/scenarios/kafka*.py) clients/examples/protocols
 TYPED += $(wildcard bench/amqp*.py bench/scenarios/amqp*.py)
 TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
+TYPED += bench/scenarios/redis_backlog.py $(wildcard bench/scenarios/transaction*.py)
 GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup

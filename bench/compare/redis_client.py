@@ -10,7 +10,6 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import cast
 
 from bench.cluster import ClusterFailed
 
@@ -129,6 +128,6 @@ async def stream_client(
     loop = asyncio.get_running_loop()
     transport, replies = await loop.create_connection(LineReceiver, host, int(port))
     try:
-        yield StreamClient(cast(asyncio.Transport, transport), replies, key.encode(), needs_wait)
+        yield StreamClient(transport, replies, key.encode(), needs_wait)
     finally:
         transport.abort()
