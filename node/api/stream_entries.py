@@ -24,6 +24,7 @@ from node.entries.batch import NewEntry as NewEntry
 from node.entries.batch import TrimRule as TrimRule
 from node.entries.pages import page_ids as page_ids
 from node.entries.service import EntryService, Reporter
+from node.entries.service import Outcomes as Outcomes
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
 from node.metadata.topics.topic_settings import settings_of
@@ -78,6 +79,7 @@ class EntryWriter:
         self.topic = topic
         self.group_id = group_id
         self.limits = settings_of(topic).limits
+        self.takes_runs = not self.limits.requires_keys
         self._service = service
         self._catalog, self._quotas = admission.catalog, admission.quotas
         self._context = context
@@ -89,32 +91,48 @@ class EntryWriter:
 
     def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
         """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
-        record, context = entry.record, self._context
-        if (
-            self._catalog.version != self._catalog_version
-            or self._now() > self._valid_until
-            or not self._service.has_room
-            or len(record) > self._record_bytes_max
-            or self.limits.requires_keys
-        ):
-            return None
-        if context.authorizer is not None and (
-            (entry.trim is not None and not self._may_trim)
-            or self._quotas.wait_s(context.principal, Traffic.PRODUCE)
-            or may_name_reply(record)
+        if not self._accepts(len(entry.record)) or (
+            self._context.authorizer is not None
+            and ((entry.trim is not None and not self._may_trim) or may_name_reply(entry.record))
         ):
             return None
         return self.queue(entry, report)
 
+    def offer_run(self, records: Sequence[bytes], report: Reporter[T]) -> asyncio.Future[T] | None:
+        """Queues entries with automatic ids and no trim. If it returns None, they have to be
+        offered singly, and `takes_runs` advises against preparing further runs in vain."""
+        size = sum(map(len, records))
+        if not self._accepts(size) or (
+            self._context.authorizer is not None and any(map(may_name_reply, records))
+        ):
+            self.takes_runs = False
+            return None
+        self.count(len(records), size)
+        return self._service.add_plain(self.group_id, self.limits, records, report)
+
     def queue(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T]:
-        self.count(entry)
+        self.count(1, len(entry.record))
         return self._service.add(self.group_id, self.limits, entry, report)
 
-    def count(self, entry: NewEntry) -> None:
+    def count(self, entries: int, size: int) -> None:
         context = self._context
-        context.client.published += 1
+        context.client.published += entries
         if context.authorizer is not None:
-            self._quotas.charge(context.principal, Traffic.PRODUCE, len(entry.record))
+            self._quotas.charge(context.principal, Traffic.PRODUCE, size)
+
+    def _accepts(self, size: int) -> bool:
+        context = self._context
+        return (
+            self._catalog.version == self._catalog_version
+            and self._now() <= self._valid_until
+            and self._service.has_room
+            and size <= self._record_bytes_max
+            and not self.limits.requires_keys
+            and (
+                context.authorizer is None
+                or not self._quotas.wait_s(context.principal, Traffic.PRODUCE)
+            )
+        )
 
 
 class StreamEntriesApi:
@@ -174,8 +192,7 @@ class StreamEntriesApi:
         Entries with unusable ids are left out. Returns the outcomes for each writer."""
         with AS_REFUSALS:
             for writer, entries in additions:
-                for entry in entries:
-                    writer.count(entry)
+                writer.count(len(entries), sum(len(entry.record) for entry in entries))
             if len(additions) == 1 and not acks:
                 writer, entries = additions[0]
                 if len(batches := _batches(writer, entries)) == 1:

@@ -20,6 +20,7 @@ from node.v1 import entries_pb2 as pb
 BATCH_ENTRIES_MAX = 2_000
 _BATCH_BYTES_MAX = 1 << 20
 _BATCH_TRIMS_MAX = 100  # Each may cost a search of the index.
+_AUTOMATIC = bytes([IdMode.AUTOMATIC])
 
 # An id, or why the entry has none. An Addition is an int too, so test for it first.
 Added = int | Addition
@@ -63,6 +64,9 @@ class EntryBatch:
         self._operands = bytearray()
         self._trims: list[tuple[TrimRule, int, int]] = []  # with their first and end place
 
+    def __len__(self) -> int:
+        return len(self._records)
+
     def add(self, entry: NewEntry) -> bool:
         """Returns False if the batch is full. An empty one takes any entry."""
         record, mode, operand, trim = entry
@@ -75,6 +79,18 @@ class EntryBatch:
         self._records.append(record)
         self._modes.append(mode)
         self._operands += operand
+        return True
+
+    def add_plain(self, records: Sequence[bytes], size: int) -> bool:
+        """Adds all or none of these entries, which have automatic ids and no trim."""
+        count = len(self._records)
+        if count and (
+            self.size + size > self._bytes_max or count + len(records) > BATCH_ENTRIES_MAX
+        ):
+            return False
+        self.size += size
+        self._records += records
+        self._modes += _AUTOMATIC * len(records)
         return True
 
     def _add_trim(self, trim: TrimRule, mode: IdMode, place: int) -> bool:

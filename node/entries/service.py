@@ -29,7 +29,8 @@ from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
 from node.v1 import entries_pb2 as pb
 
 T = TypeVar("T")
-Reporter = Callable[[Added | RequestRefused], T]
+Outcomes = Sequence[Added | RequestRefused]
+Reporter = Callable[[Outcomes], T]
 
 WAITING_BYTES_MAX = 32 << 20
 _ENTRY_BYTES = 300  # This is the memory of a waiting entry without its record.
@@ -40,13 +41,22 @@ _OTHER_WRITERS = 16  # So many changes other than batches of the lane run at onc
 class _WaitingBatch:
     batch: EntryBatch
     deadline: Deadline
-    futures: list[asyncio.Future[Any]] = field(default_factory=list)
-    reporters: list[Reporter[Any]] = field(default_factory=list)
+    # Each has the end of its entries in the batch.
+    callers: list[tuple[asyncio.Future[Any], Reporter[Any], int]] = field(default_factory=list)
 
-    def answer(self, outcomes: Sequence[Added | RequestRefused]) -> None:
-        for future, report, outcome in zip(self.futures, self.reporters, outcomes, strict=True):
+    def expect(self, report: Reporter[T]) -> asyncio.Future[T]:
+        """Returns the future for the entries that were added since the last call."""
+        future = asyncio.get_running_loop().create_future()
+        self.callers.append((future, report, len(self.batch)))
+        return future
+
+    def answer(self, outcomes: Outcomes) -> None:
+        assert len(outcomes) == len(self.batch)
+        first = 0
+        for future, report, end in self.callers:
             if not future.done():
-                future.set_result(report(outcome))
+                future.set_result(report(outcomes[first:end]))
+            first = end
 
 
 class _Writers:
@@ -101,18 +111,31 @@ class EntryService:
         self, group_id: int, limits: BatchLimits, entry: NewEntry, report: Reporter[T]
     ) -> asyncio.Future[T]:
         """Queues a valid entry. The future gets what `report` makes of its outcome."""
+        lane = self._lanes.get(group_id)
+        if not (lane and lane[-1].batch.add(entry)):
+            lane = self._begin_batch(group_id, limits)
+            lane[-1].batch.add(entry)
+        self._budget.add(len(entry.record) + _ENTRY_BYTES)
+        return lane[-1].expect(report)
+
+    def add_plain(
+        self, group_id: int, limits: BatchLimits, records: Sequence[bytes], report: Reporter[T]
+    ) -> asyncio.Future[T]:
+        """Does the same for entries with automatic ids and no trim, which fit into one batch."""
+        lane, size = self._lanes.get(group_id), sum(map(len, records))
+        if not (lane and lane[-1].batch.add_plain(records, size)):
+            lane = self._begin_batch(group_id, limits)
+            lane[-1].batch.add_plain(records, size)
+        self._budget.add(size + len(records) * _ENTRY_BYTES)
+        return lane[-1].expect(report)
+
+    def _begin_batch(self, group_id: int, limits: BatchLimits) -> deque[_WaitingBatch]:
         if (lane := self._lanes.get(group_id)) is None:
             lane = self._lanes[group_id] = deque()
             self._tasks.start(self._run(group_id, lane), name="entries")
-        if not (lane and lane[-1].batch.add(entry)):
-            lane.append(_WaitingBatch(EntryBatch(limits), Deadline(HOLD_S)))
-            lane[-1].batch.add(entry)
-            self._budget.take(0)
-        self._budget.add(len(entry.record) + _ENTRY_BYTES)
-        waiting, future = lane[-1], asyncio.get_running_loop().create_future()
-        waiting.futures.append(future)
-        waiting.reporters.append(report)
-        return future
+        lane.append(_WaitingBatch(EntryBatch(limits), Deadline(HOLD_S)))
+        self._budget.take(0)
+        return lane
 
     async def change(
         self, group_id: int, request: pb.ChangeEntriesRequest, deadline: Deadline
@@ -193,6 +216,6 @@ class EntryService:
             self._finish(waiting, added_of(result))
 
     def _finish(self, waiting: _WaitingBatch, outcomes: Sequence[Added] | RequestRefused) -> None:
-        count = len(waiting.futures)
+        count = len(waiting.batch)
         self._budget.give(waiting.batch.size + count * _ENTRY_BYTES)
         waiting.answer([outcomes] * count if isinstance(outcomes, RequestRefused) else outcomes)

@@ -21,7 +21,7 @@ from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis import transactions
 from node.protocols.redis.command import Command, find_command
-from node.protocols.redis.entry_adding import queue_xadd, start_xadd
+from node.protocols.redis.entry_adding import RunReplies, queue_xadd, start_run, start_xadd
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Reply
 from node.protocols.redis.parser import CommandParser, ProtocolError, size_of
@@ -41,6 +41,7 @@ _COMMANDS_PER_TURN = 1_024
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
 _KEEPALIVE = (("TCP_KEEPIDLE", 300), ("TCP_KEEPINTVL", 100), ("TCP_KEEPCNT", 3))
 _FIRST_ID_AT = {"xack": 3, "xdel": 2}
+_XADD_NAMES = (b"XADD", b"xadd")
 _HTTP_WORDS = (b"post", b"host:")
 _LOGIN_OPERATION = "RedisConnect"
 _NO_REPLY = object()
@@ -59,6 +60,7 @@ class RedisConnection(ClientConnection):
         self._running: Command | None = None  # All of `_replies` belong to this command.
         self._is_exclusive = False  # No other command may start.
         self._running_ids: set[tuple[bytes, int]] = set()
+        self._further_adds = 0  # A run of XADDs has one place in `_replies`. These are the rest.
         self._has_eof = False
         self.set_deadline(LOGIN_S_MAX, self._check_login)
 
@@ -156,8 +158,8 @@ class RedisConnection(ClientConnection):
 
     def _start_commands(self) -> bool:
         """Returns whether input has to wait."""
-        ready = self._commands.ready
-        for _ in range(_COMMANDS_PER_TURN):
+        ready, started = self._commands.ready, 0
+        while started < _COMMANDS_PER_TURN:
             if self._is_exclusive or not (self.output.has_room or self._may_add_output()):
                 return True
             try:
@@ -166,7 +168,10 @@ class RedisConnection(ClientConnection):
             except ProtocolError as error:
                 self._fail(error)
                 return False
-            request = ready.popleft()
+            if len(ready) > 1 and (count := self._start_run()):
+                started += count
+                continue
+            request, started = ready.popleft(), started + 1
             if not self._start(request):
                 ready.appendleft(request)
                 return True
@@ -182,12 +187,36 @@ class RedisConnection(ClientConnection):
             and self.transport.get_write_buffer_size() < UNREAD_BYTES_MAX
         )
 
+    def _goes_on_adding(self, request: list[bytes]) -> bool:
+        """A writer proves the login, so an XADD that follows another needs no further checks."""
+        return (
+            self._running is self._xadd
+            and request[0] in _XADD_NAMES
+            and self.session.queued is None
+            and bool(self.session.writers)
+        )
+
+    def _start_run(self) -> int:
+        """Starts several XADDs as one, and returns their number, or 0 if it cannot."""
+        ready = self._commands.ready
+        if (
+            not self._goes_on_adding(ready[0])
+            or len(self._replies) + self._further_adds + len(ready) > ADDS_IN_FLIGHT_MAX
+            or (run := start_run(self.session, ready)) is None
+        ):
+            return 0
+        count, future = run
+        for _ in range(count):
+            ready.popleft()
+        self.session.last_command = "xadd"
+        self._further_adds += count - 1
+        self._expect(self._xadd, future)
+        return count
+
     def _start(self, request: list[bytes]) -> bool:
         """Returns False if the command has to wait."""
         session = self.session
-        # A writer proves the login, so the usual XADD of a pipeline needs no further checks.
-        is_adding = self._running is self._xadd and session.writers and session.queued is None
-        if is_adding and request[0] == b"XADD" and len(request) >= -self._xadd.arity:
+        if self._goes_on_adding(request) and len(request) >= -self._xadd.arity:
             session.last_command = "xadd"
             return self._start_xadd(request)
         try:
@@ -221,7 +250,7 @@ class RedisConnection(ClientConnection):
         return True
 
     def _start_xadd(self, request: list[bytes]) -> bool:
-        if len(self._replies) >= ADDS_IN_FLIGHT_MAX:
+        if len(self._replies) + self._further_adds >= ADDS_IN_FLIGHT_MAX:
             return False
         try:
             future = start_xadd(self.session, request[1:])
@@ -302,6 +331,7 @@ class RedisConnection(ClientConnection):
             if isinstance(future, asyncio.Task):
                 future.cancel()
         self._replies.clear()
+        self._further_adds = 0
         self.session.is_blocked = False
 
     def _fail(self, error: ProtocolError) -> None:
@@ -324,15 +354,22 @@ class RedisConnection(ClientConnection):
         self._replies.append(future)
 
     def _send_finished(self, _first: asyncio.Future[Reply]) -> None:
-        replies, parts = self._replies, []
+        replies, finished = self._replies, list[Reply]()
         assert self._running is not None
         label = self._running.label
         while replies and replies[0].done():
             if (future := replies.popleft()).cancelled():
                 self._cancel_running()
-            elif type(reply := future.result()) is bytes:
-                parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+            elif type(reply := future.result()) is RunReplies:
+                finished += reply
+                self._further_adds -= len(reply) - 1
             elif reply is not _NO_REPLY:
+                finished.append(reply)
+        parts = []
+        for reply in finished:
+            if type(reply) is bytes:
+                parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+            else:
                 self._count_error(reply)
                 parts.append(encode(reply, self.session.version))
         if parts:

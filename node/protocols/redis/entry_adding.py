@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from node.api.stream_entries import SEQUENCE_MAX, Added, Addition, EntryWriter, NewEntry
+from node.api.stream_entries import SEQUENCE_MAX, Added, Addition, EntryWriter, NewEntry, Outcomes
+from node.protocols.redis.entry_fields import records_of
+from node.protocols.redis.entry_ids import format_ids
 from node.protocols.redis.entry_options import parse_xadd
 from node.protocols.redis.handlers import CommandError, Reply, Session, is_missing
 from node.rpc.errors import RequestRefused
@@ -22,11 +24,35 @@ _FAILURES = {
 }
 
 
+class RunReplies(list[Reply]):
+    """Holds one reply for each command of a run."""
+
+
+def start_run(
+    session: Session, requests: Sequence[list[bytes]]
+) -> tuple[int, asyncio.Future[Reply]] | None:
+    """Queues the leading requests at once, as far as they are `XADD key * field value ...` for one
+    key. Returns their number and a future for RunReplies, or None if they need `start_xadd`."""
+    head = requests[0][:3]
+    writer = session.writers.get(head[1]) if head[2:] == [b"*"] else None
+    if writer is None or not writer.takes_runs:
+        return None
+    entries = []
+    for request in requests:
+        if request[:3] != head or len(request) < 5 or not len(request) % 2:
+            break
+        entries.append(request[3:])
+    if len(entries) < 2:
+        return None
+    future = writer.offer_run(records_of(entries), _run_replies)
+    return None if future is None else (len(entries), future)
+
+
 def start_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply] | None:
     """Queues the entry behind the earlier ones of its stream, or returns None if it needs
     `queue_xadd`. The future's result is the reply, which may be an error. Raises CommandError."""
     writer = session.writers.get(args[0])
-    return None if writer is None else writer.offer(parse_xadd(args)[0], _reply)
+    return None if writer is None else writer.offer(parse_xadd(args)[0], _only_reply)
 
 
 async def queue_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]:
@@ -39,7 +65,7 @@ async def queue_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[
         missing.set_result(None)
         return missing
     session.writers[key] = writer
-    return writer.queue(entry, _reply)
+    return writer.queue(entry, _only_reply)
 
 
 async def xadd(session: Session, args: Sequence[bytes]) -> Reply:
@@ -93,6 +119,14 @@ async def _open(
         return None
     await session.create_stream(key)
     return await api.open_writer(*session.stream(key), entries, session.new_context())
+
+
+def _run_replies(outcomes: Outcomes) -> Reply:
+    return RunReplies(format_ids(outcomes) if type(outcomes) is range else map(_reply, outcomes))
+
+
+def _only_reply(outcomes: Outcomes) -> Reply:
+    return _reply(outcomes[0])
 
 
 def _reply(outcome: Added | RequestRefused) -> Reply:

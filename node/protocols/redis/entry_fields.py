@@ -14,10 +14,10 @@ written `protocol_data`, so a record that contradicts it is read as if it had no
 from __future__ import annotations
 
 import json
-import re
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import chain
 
 from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
 from quorumq.v1 import records_pb2 as pb
@@ -26,7 +26,7 @@ _JSON, _LAYOUT = WireProtocol.REDIS.value + b"J", WireProtocol.REDIS.value + b"L
 _KEY, _VALUE, _HEADER, _INLINE = b"kvhx"
 _LENGTHS = struct.Struct(">II")
 _HEADERS_MAX = HEADERS_MAX - 100  # A dead letter gains some.
-_NEEDS_ESCAPE = re.compile(rb'["\\\x00-\x1f]')
+_ESCAPED = b'"\\' + bytes(range(0x20))
 _NUMBERS = {
     pb.HEADER_TYPE_INT64: struct.Struct(">q"),
     pb.HEADER_TYPE_TIMESTAMP_MS: struct.Struct(">q"),
@@ -46,6 +46,20 @@ def record_of(fields: Sequence[bytes]) -> bytes:
         key = fields[2 * names.index(b"key") + 1] if b"key" in names else None
         return pb.Record(key=key, value=body, protocol_data=_JSON).SerializeToString()
     return _laid_out(fields).SerializeToString()
+
+
+def records_of(entries: Sequence[Sequence[bytes]]) -> list[bytes]:
+    """Does the same for several entries, and faster if they are plain text under the same names."""
+    names = entries[0][::2]
+    if b"value" in names or b"key" in names or any(one[::2] != names for one in entries):
+        return list(map(record_of, entries))
+    if not (text := b"".join(chain.from_iterable(entries))).isascii() or _needs_escape(text):
+        return list(map(record_of, entries))
+    template, record, records = _template(2 * len(names)), pb.Record(protocol_data=_JSON), []
+    for fields in entries:
+        record.value = template % tuple(fields)
+        records.append(record.SerializeToString())
+    return records
 
 
 def fields_of(data: bytes) -> list[bytes]:
@@ -69,7 +83,7 @@ def fields_of(data: bytes) -> list[bytes]:
 def _json_object(fields: Sequence[bytes]) -> bytes | None:
     """Returns None unless all names and values are UTF-8."""
     try:
-        if _NEEDS_ESCAPE.search(b"".join(fields)):
+        if _needs_escape(b"".join(fields)):
             texts = tuple(_quoted(field.decode()).encode()[1:-1] for field in fields)
             return _template(len(fields)) % texts
         body = _template(len(fields)) % tuple(fields)
@@ -78,6 +92,10 @@ def _json_object(fields: Sequence[bytes]) -> bytes | None:
     except UnicodeDecodeError:
         return None
     return body
+
+
+def _needs_escape(text: bytes) -> bool:
+    return len(text.translate(None, _ESCAPED)) < len(text)
 
 
 def _template(count: int) -> bytes:

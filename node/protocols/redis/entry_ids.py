@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Sequence
 
 from node.api.stream_entries import ID_MAX, SEQUENCE_MAX
 from node.protocols.redis.handlers import CommandError
@@ -17,6 +18,14 @@ _NEGATIVE = re.compile(rb"-[1-9][0-9]*")
 
 def format_id(entry_id: int) -> bytes:
     return b"%d-%d" % (entry_id >> 64, entry_id & SEQUENCE_MAX)
+
+
+def format_ids(ids: Sequence[int]) -> Iterable[bytes]:
+    """Formats the milliseconds only once if the ids are consecutive, as those of a batch are."""
+    if type(ids) is not range or ids.step != 1 or ids.start >> 64 != ids.stop >> 64:
+        return map(format_id, ids)
+    sequences = range(ids.start & SEQUENCE_MAX, ids.stop & SEQUENCE_MAX)
+    return map((b"%d-%%d" % (ids.start >> 64)).__mod__, sequences)
 
 
 def parse_id(text: bytes, missing_seq: int = 0, *, strict: bool = True) -> int:
