@@ -34,6 +34,8 @@ Reporter = Callable[[Outcomes], T]
 
 WAITING_BYTES_MAX = 32 << 20
 _ENTRY_BYTES = 300  # This is the memory of a waiting entry without its record.
+_GATHER_S_MAX = 0.005
+_QUIET_TURNS = 3  # A reply takes two turns of the event loop to leave.
 _OTHER_WRITERS = 16  # So many changes other than batches of the lane run at once for a stream.
 
 
@@ -57,6 +59,17 @@ class _WaitingBatch:
             if not future.done():
                 future.set_result(report(outcomes[first:end]))
             first = end
+
+
+async def _gather(lane: deque[_WaitingBatch]) -> None:
+    """Lets the first batch grow while entries keep arriving. Clients that were just answered
+    would otherwise miss it, and form a second group that needs Raft rounds of its own."""
+    batch, now = lane[0].batch, asyncio.get_running_loop().time
+    until, quiet_turns = now() + _GATHER_S_MAX, 0
+    while len(lane) == 1 and quiet_turns < _QUIET_TURNS and now() < until:
+        count = len(batch)
+        await asyncio.sleep(0)
+        quiet_turns = quiet_turns + 1 if len(batch) == count else 0
 
 
 class _Writers:
@@ -198,6 +211,8 @@ class EntryService:
     async def _run(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
         try:
             while lane:
+                if len(lane[0].callers) > 1:
+                    await _gather(lane)
                 await self._store(group_id, lane.popleft())
         finally:
             del self._lanes[group_id]
