@@ -34,6 +34,35 @@ def test_pipelined_writes_overlap_and_a_read_waits_for_them():
     simulate(scenario)
 
 
+def test_each_xadd_of_a_run_has_its_own_reply_and_entry(monkeypatch):
+    monkeypatch.setattr(connection, "ADDS_IN_FLIGHT_MAX", 150)
+
+    async def scenario(cluster):
+        client = cluster.connect()
+        for key in "st":
+            await client.call("XADD", key, "1", "n", "first")
+        adds = [["XADD", "t" if n % 90 == 7 else "s", "*", "n", n] for n in range(400)]
+        replies = await client.pipeline(*adds[:50], ["XADD", "s", "*", "n", 1, "odd"], *adds[50:])
+        assert isinstance(replies.pop(50), ErrorReply)
+        for key in "st":
+            sent = zip(replies, adds, strict=True)
+            expected = [[reply, [b"n", b"%d" % add[4]]] for reply, add in sent if add[1] == key]
+            assert await client.call("XRANGE", key, "2", "+") == expected
+        assert cluster.nodes[1].redis.counted.requests["XADD"] == 403
+
+        highest = (1 << 64) - 1
+        await client.call("XADD", "s", f"{highest - 1}-{highest - 1}", "n", 1)
+        assert await client.pipeline(*adds[:3]) == [
+            b"%d-%d" % pair for pair in ((highest - 1, highest), (highest, 0), (highest, 1))
+        ]
+        await client.call("XADD", "s", f"{highest}-{highest - 1}", "n", 1)
+        last, *refused = await client.pipeline(*adds[:3])
+        assert last == b"%d-%d" % (highest, highest)
+        assert ["exhausted" in str(one) for one in refused] == [True, True]
+
+    simulate(scenario, nodes=1)
+
+
 def test_the_versions_of_the_protocol_differ_in_nulls_and_maps():
     async def scenario(cluster):
         client = cluster.connect()

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from node.protocols.redis.entry_fields import fields_of, record_of
+from node.protocols.redis.entry_fields import fields_of, record_of, records_of
 from node.records.batches import batch_of
 from node.records.ingest import BatchLimits, ingest
 from quorumq.v1 import records_pb2 as pb
@@ -22,6 +22,14 @@ def test_any_fields_are_restored_from_a_valid_record():
     records = list(map(record_of, lists))
     assert list(map(fields_of, records)) == lists
     ingest(batch_of(records), BatchLimits(), has_producer=False)
+
+
+def test_entries_become_the_same_records_together_as_singly():
+    for word in WORDS:
+        for entries in ([[word, b"1"], [word, b"2"]], [[b"a", b"1"], [b"a", word]]):
+            assert records_of(entries) == list(map(record_of, entries))
+        entries = [[b"a", b"1"], [b"a", b"2", word, b"3"]]
+        assert records_of(entries) == list(map(record_of, entries))
 
 
 def test_the_fields_value_and_key_are_those_of_the_record_and_others_are_headers():
