@@ -22,6 +22,7 @@ import os
 import shutil
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -98,6 +99,7 @@ class RocksEngine:
         self._open_batch: _Batch | None = None
         self._poison: StorageError | None = None
         self._closed = False
+        self._snapshots = weakref.WeakSet[PinnedIterator]()
         self._range_tombstones = 0  # written since the last flush that they caused
         self._pressure = self._pressure_sampled_at = 0.0
         self._available_bytes, self._space_sampled_at = 0, 0.0
@@ -175,7 +177,9 @@ class RocksEngine:
     def snapshot(self) -> PinnedIterator:
         """Returns a snapshot. Close it soon, because it pins the current memtables and files."""
         self._write_open_batch()
-        return PinnedIterator(self._database.iter())
+        snapshot = PinnedIterator(self._database.iter())
+        self._snapshots.add(snapshot)
+        return snapshot
 
     # Writing
 
@@ -321,11 +325,13 @@ class RocksEngine:
     def close(self) -> None:
         """Closes the engine, if it is open. Unsynced writes may be lost, as in a crash.
 
-        Close all snapshots and scans first, because they keep the files open and locked.
+        It closes the snapshots. Finish all scans first, because they keep the files locked.
         """
         if self._closed:
             return
         self._closed = True
+        for snapshot in self._snapshots:
+            snapshot.close()
         self._flusher.close()
         self._compactor.close()
         try:

@@ -8,6 +8,9 @@ The code works around four defects of rocksdict 0.3.29:
 - The iterators of a snapshot ignore the snapshot. A snapshot is therefore a single iterator, which
   RocksDB pins to the state at its creation.
 - Lower bounds in read options have no effect, so they are checked here.
+
+An iterator keeps the database locked, even after it was closed. An error must not refer to one
+through its traceback, because the node reopens its directory after it has found corrupt data.
 """
 
 from __future__ import annotations
@@ -41,7 +44,9 @@ def scan_forward(iterator: RawIterator, begin: bytes, options: object) -> Iterat
     while valid():
         yield key(), value()
         step()
-    _check_status(iterator)
+    if error := _failure(iterator):
+        del iterator, valid, key, value, step
+        raise error
 
 
 def scan_backward(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row]:
@@ -54,7 +59,9 @@ def scan_backward(iterator: RawIterator, begin: bytes, options: object) -> Itera
             return
         yield row, value()
         step()
-    _check_status(iterator)
+    if error := _failure(iterator):
+        del iterator, valid, key, value, step
+        raise error
 
 
 class PinnedIterator:
@@ -70,7 +77,8 @@ class PinnedIterator:
         self._moved_by = None
         iterator.seek(key)
         if not iterator.valid():
-            _check_status(iterator)
+            del iterator
+            self._check_status()
             return None
         return iterator.value() if iterator.key() == key else None
 
@@ -87,7 +95,8 @@ class PinnedIterator:
             else:
                 iterator.next()
             if not iterator.valid():
-                _check_status(iterator)
+                del iterator
+                self._check_status()
                 return
             key = iterator.key()
             if key < begin or key >= end:
@@ -99,6 +108,10 @@ class PinnedIterator:
 
     def close(self) -> None:
         self._iterator = None
+
+    def _check_status(self) -> None:
+        if error := _failure(self._open()):
+            raise error
 
     def _open(self) -> RawIterator:
         if self._iterator is None:
@@ -127,8 +140,9 @@ def read_error(error: Exception, what: str) -> StorageError:
     return (StorageError if "Too many open files" in message else CorruptRow)(message)
 
 
-def _check_status(iterator: RawIterator) -> None:
+def _failure(iterator: RawIterator) -> StorageError | None:
     try:
         iterator.status()
     except Exception as error:
-        raise read_error(error, "cannot read on") from error
+        return read_error(error, "cannot read on")
+    return None

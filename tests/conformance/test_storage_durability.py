@@ -376,6 +376,33 @@ async def test_a_damaged_table_or_blob_file_fails_the_read_and_not_the_engine(
     engine.close()
 
 
+async def test_neither_read_errors_nor_snapshots_keep_a_closed_engine_locked(folder: Folder):
+    engine = folder.create()
+    for number in range(20):
+        write(engine, b"%02d" % number, Random(number).randbytes(64 << 10))
+    await engine.sync()
+    engine.close()
+    folder.open().close()
+    (file,) = folder.files(".blob")
+    flip(file, file.stat().st_size // 2)
+    engine = folder.open()
+    snapshot, errors = engine.snapshot(), []
+    for source in (engine, snapshot):
+        for reverse in (False, True):
+            with pytest.raises(CorruptRow) as raised:
+                list(source.scan(b"0", b"9", reverse=reverse))
+            errors.append(raised.value)
+    with pytest.raises(CorruptRow) as raised:
+        list(map(snapshot.get, (b"%02d" % number for number in range(20))))
+    errors.append(raised.value)
+
+    engine.close()
+    folder.open().close()
+    assert all(error.__traceback__ for error in errors)
+    with pytest.raises(StorageError, match="closed"):
+        snapshot.get(b"00")
+
+
 @pytest.mark.parametrize(("size", "kind"), [(1000, ".sst"), (64 << 10, ".blob")])
 async def test_a_damaged_file_ends_all_writing_when_it_is_compacted(
     folder: Folder, size: int, kind: str
