@@ -12,6 +12,7 @@ from node.api.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
 from node.api.context import RequestContext
 from node.api.reply_topics import may_name_reply, reply_topic_rule
 from node.api.rules import AccessRule
+from node.api.stream_keys import key_of_stream
 from node.api.stream_removal import authorize_removal, remove
 from node.api.ticket import Ticket
 from node.api.transactions import TransactionApi
@@ -58,6 +59,7 @@ _READ = AccessRule(Action.CONSUME)
 _DESCRIBE = AccessRule(Action.DESCRIBE)
 _QUALIFY = AccessRule(None)
 _CONFIGURE = (AccessRule(Action.PRODUCE), _READ)
+_CHOSEN_IDS = (IdMode.EXPLICIT, IdMode.NEXT_SEQUENCE)
 
 
 class EntryWriter:
@@ -84,6 +86,7 @@ class EntryWriter:
         self._catalog, self._quotas = admission.catalog, admission.quotas
         self._context = context
         self._may_trim = may_trim
+        self._may_choose_ids = may_trim or key_of_stream(topic) is not None
         self._record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
         self._catalog_version = admission.catalog.version
         self._now = asyncio.get_running_loop().time
@@ -93,7 +96,11 @@ class EntryWriter:
         """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
         if not self._accepts(len(entry.record)) or (
             self._context.authorizer is not None
-            and ((entry.trim is not None and not self._may_trim) or may_name_reply(entry.record))
+            and (
+                (entry.trim is not None and not self._may_trim)
+                or (entry.mode in _CHOSEN_IDS and not self._may_choose_ids)
+                or may_name_reply(entry.record)
+            )
         ):
             return None
         return self.queue(entry, report)
@@ -163,6 +170,9 @@ class StreamEntriesApi:
             if may_trim:  # A refused XADD must not create its stream.
                 await authorize_removal(self._admission, ticket, topic)
             found, group_id = await self._find(ticket, topic, partition, (_PRODUCE,))
+            # A chosen id moves the last id as XSETID does, and the highest one ends all appends.
+            if key_of_stream(found) is None and any(one.mode in _CHOSEN_IDS for one in entries):
+                may_trim = True
             if may_trim:
                 await authorize_removal(self._admission, ticket, topic, found)
             await self._service.ensure_version()

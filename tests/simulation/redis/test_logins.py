@@ -87,8 +87,8 @@ def test_removing_records_of_another_protocols_topic_needs_delete_and_is_audited
         await owner.call("AUTH", setup.tokens["owner"].secret)
         for key in ("native", "own"):
             await admin.call("XGROUP", "CREATE", key, "g", 0, "MKSTREAM")
-        for key in ("native", "own"):  # These also leave a writer in the connection's cache.
-            await app.pipeline(*(["XADD", key, n, "f", "v"] for n in range(1, 6)))
+        for key, writer in (("native", owner), ("own", app)):
+            await writer.pipeline(*(["XADD", key, n, "f", "v"] for n in range(1, 6)))
             await app.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", key, ">")
 
         assert await codes(app, *removals("native")) == ["NOPERM"] * 6
@@ -109,6 +109,11 @@ def test_removing_records_of_another_protocols_topic_needs_delete_and_is_audited
         await admin.call("DEL", "own")
         await setup.topic("own")
         assert await codes(app, "XADD own MAXLEN 0 * f v", "XADD own * f v") == ["NOPERM", ""]
+
+        # The highest id would end the appends of every protocol.
+        for chosen in (f"{2**64 - 1}-{2**64 - 1}", f"{2**64 - 1}-*"):
+            assert await codes(app, f"XADD own {chosen} f v", "XADD own * f v") == ["NOPERM", ""]
+            assert "'delete'" in str(await app.multi(["XADD", "own", chosen, "f", "v"]))
 
     run(scenario)
 
