@@ -68,7 +68,8 @@ class EntryLeader:
             return pb.EntryResult.FromString(latest.result)  # A full disk must not hide it.
         if change.HasField("add"):
             return await self._add(local, request)
-        await _await_transactions(store)
+        if not change.HasField("delete"):  # A deletion is retried while its entries are hidden.
+            await _await_transactions(store)
         await _find_offsets(store, change)
         command = ChangeEntries(store.stamp(), change.SerializeToString())
         return pb.EntryResult.FromString((await _propose(local, command, term)).result)
@@ -165,7 +166,10 @@ async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
         case "trim":
             _find_trim_offset(store, change.trim)
         case "delete":
-            ids = unpack_ids(change.delete.ids)
+            ids, machine = unpack_ids(change.delete.ids), store.machine
+            is_hiding = machine.stable_offset < machine.entries.added_end
+            if is_hiding and max(ids, default=0) > index.visible_last_id(store):
+                raise LeaderNotReady("an open transaction hides the entries to delete")
             for at in range(0, len(ids), _IDS_PER_TURN):
                 if at:
                     await asyncio.sleep(0)

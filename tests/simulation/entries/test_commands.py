@@ -201,6 +201,25 @@ def test_multi_is_atomic_and_other_transactions_stay_invisible():
     play(scenario)
 
 
+def test_deleting_an_entry_behind_an_open_transaction_waits_or_fails():
+    async def scenario(scene):
+        redis = Caller(scene.cluster)
+        await redis("XADD a 1 n 1")
+        transaction = await scene.client.transaction().start()
+        transaction.send("a", b"aborted")
+        await transaction.flush()
+        behind = (await redis("XADD a * n 2")).decode()
+        assert await redis("XDEL a 0-1 1") == 1
+        with pytest.raises(RequestRefused, match="open transaction"):
+            await redis(f"XDEL a {behind}")
+        deleting = asyncio.ensure_future(redis(f"XDEL a {behind}"))
+        assert not (await asyncio.wait([deleting], timeout=3))[0]
+        await transaction.abort()
+        assert (await deleting, await redis.ids("a")) == (1, [])
+
+    play(scenario)
+
+
 @secured
 async def test_adding_reading_and_removing_need_their_rights(s):
     writer, reader, owner = Caller(s.cluster, 2), Caller(s.cluster, 2), Caller(s.cluster, 2)
