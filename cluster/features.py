@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 13
+MACHINE_VERSION: Final = 14
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -69,3 +69,7 @@ LEASE_RESERVES: Final = 11  # A new leader sends a session's missed leases only 
 TRANSACTIONS: Final = 12
 
 REDIS_STREAMS: Final = 13  # Entry ids, deleted entries, and consumers that never expire.
+
+SELECTORS: Final = 14  # A consumer or a subscription can have an SQL-92 selector.
+MESSAGE_GROUPS: Final = 14  # The records of a key stay with one consumer.
+SCHEDULES: Final = 14  # The catalog holds schedules of recurring delivery.
