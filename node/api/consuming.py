@@ -115,8 +115,12 @@ class ConsumingApi:
         context: RequestContext,
         *,
         is_exclusive: bool = False,
+        selector: str = "",
     ) -> Consumption:
-        """Attaches a consumer, once the leaders of a replicated queue have accepted it."""
+        """Attaches a consumer, once the leaders of a replicated queue have accepted it.
+
+        It receives only the messages that match its `selector`, if it has one.
+        """
         with AS_REFUSALS:
             ticket = await self._admission.admit("Consume", context)
             try:
