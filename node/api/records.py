@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from node.filters.jms_fields import JMS_PROTOCOL
 from node.records.compression import decompressed
 from node.records.deaths import DEATHS_HEADER as DEATHS_HEADER
 from node.records.deaths import deaths_of as deaths_of
@@ -44,6 +45,7 @@ class WireProtocol(Enum):
     KAFKA = b"\x02"
     AMQP = b"\x03"
     REDIS = b"\x04"
+    JMS = JMS_PROTOCOL
 
 
 def is_ordinary_name(name: str) -> bool:
