@@ -33,6 +33,7 @@ from node.config_values import (
     parse_names,
     parse_networks,
     parse_number,
+    parse_origin_patterns,
     parse_path,
     parse_peers,
     parse_text,
@@ -45,9 +46,10 @@ ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
 TLS_MODES = ("allowed", "preferred", "required")
 # In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
-FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp", "redis")
+FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp", "redis", "openwire", "stomp")
+ACTIVEMQ_LISTENERS = ("openwire", "stomp", "stomp_websocket")
 # The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
-PROTOCOLS = ("sqs", "kafka", "amqp", "redis")
+PROTOCOLS = ("sqs", "kafka", "amqp", "redis", *ACTIVEMQ_LISTENERS)
 CLIENT_LISTENERS = ("grpc", "http", *PROTOCOLS)
 PROXY_HEADERS = ("x-forwarded-for", "forwarded")
 LOG_FORMATS = ("json", "console")
@@ -319,6 +321,53 @@ class NodeConfig:
         shown="`default`",
     )
 
+    # --- ActiveMQ clients
+    openwire_listen: str = _endpoint(
+        "", "Listen address for OpenWire, the protocol of ActiveMQ's JMS client.", shown="disabled"
+    )
+    openwire_advertise: str = _endpoint(
+        "",
+        "Address that OpenWire clients use to reach this node, as shown in node listings.",
+        shown="`openwire_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    openwire_connections_max: int = _number(
+        4_096,
+        "Maximum OpenWire connections. At the limit, a new one replaces the oldest that has not"
+        " logged in, or is refused.",
+    )
+    stomp_listen: str = _endpoint("", "Listen address for STOMP over TCP.", shown="disabled")
+    stomp_advertise: str = _endpoint(
+        "",
+        "Address that STOMP clients use to reach this node, as shown in node listings.",
+        shown="`stomp_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    stomp_connections_max: int = _number(
+        4_096,
+        "Maximum STOMP connections. At the limit, a new one replaces the oldest that has not"
+        " logged in, or is refused.",
+    )
+    stomp_websocket_listen: str = _endpoint(
+        "", "Listen address for STOMP over WebSocket.", shown="disabled"
+    )
+    stomp_websocket_advertise: str = _endpoint(
+        "",
+        "Address that WebSocket clients use to reach this node, as shown in node listings.",
+        shown="`stomp_websocket_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    stomp_websocket_connections_max: int = _number(
+        4_096,
+        "Maximum WebSocket connections. At the limit, a new one replaces the oldest that has not"
+        " logged in, or is refused.",
+    )
+    stomp_websocket_origins: tuple[str, ...] = _setting(
+        (),
+        parse_origin_patterns,
+        "Origins of the web pages that may connect to `stomp_websocket_listen`, such as"
+        " `https://app.example.com,https://*.example.net`. `*` allows all pages and needs"
+        " `auth_mode=required`. Programs other than browsers need no entry.",
+        shown="none",
+    )
+
     # --- proxies
     proxy_protocol_networks: tuple[str, ...] = _setting(
         (),
@@ -331,8 +380,8 @@ class NodeConfig:
         CLIENT_LISTENERS,
         parse_names,
         "Ports to which `proxy_protocol_networks` applies: `grpc`, `http`, `sqs`, `kafka`, `amqp`,"
-        " `redis`.",
-        shown="all six",
+        " `redis`, `openwire`, `stomp`, `stomp_websocket`.",
+        shown="all",
     )
     proxy_protocol_optional: bool = _setting(
         False,
@@ -823,9 +872,10 @@ def _check_tls(config: NodeConfig) -> None:
 
 def _check_auth(config: NodeConfig) -> None:
     _check_choice("auth_mode", config.auth_mode, AUTH_MODES)
-    if "*" in config.http_allowed_hosts and config.auth_mode != "required":
-        problem = "* needs auth_mode=required; otherwise any web page could use this node"
-        raise ConfigError("http_allowed_hosts", problem)
+    for name in ("http_allowed_hosts", "stomp_websocket_origins"):
+        if "*" in getattr(config, name) and config.auth_mode != "required":
+            problem = "* needs auth_mode=required; otherwise any web page could use this node"
+            raise ConfigError(name, problem)
     required = ("oidc_issuer", "oidc_audience")
     oidc = (*required, "oidc_jwks_url", "oidc_ca_file", "oidc_credentials_file")
     given = [name for name in oidc if getattr(config, name)]

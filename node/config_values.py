@@ -33,6 +33,9 @@ _INTEGER = re.compile(r"-?[0-9]{1,100}")
 _NUMBER_MAX = (1 << 53) - 1
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.%a-z]+\]|[A-Za-z0-9._*-]*)")
 _HOST_PATTERN = re.compile(r"\*|(\*\.)?[a-z0-9_][a-z0-9_.-]*")
+_ORIGIN_PATTERN = re.compile(
+    r"\*|[a-z][a-z0-9+.-]*://((\*\.)?[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\])(:[0-9]{1,5})?"
+)
 
 
 class ValueRefused(Exception):
@@ -140,6 +143,18 @@ def parse_host_patterns(value: object) -> tuple[str, ...]:
                 " leave out the scheme and the port"
             )
     return patterns
+
+
+def parse_origin_patterns(value: object) -> tuple[str, ...]:
+    """Parses web origins, and returns them as browsers send them: without a default port."""
+    patterns = tuple(name.lower().removesuffix("/") for name in parse_names(value))
+    for pattern in patterns:
+        if not _ORIGIN_PATTERN.fullmatch(pattern):
+            raise ValueRefused(
+                f"{pattern!r} is not an origin such as https://app.example.com,"
+                " https://*.example.com or http://localhost:3000"
+            )
+    return tuple(re.sub(r"^(http://.*):80$|^(https://.*):443$", r"\1\2", one) for one in patterns)
 
 
 def parse_names(value: object) -> tuple[str, ...]:

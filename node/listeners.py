@@ -52,6 +52,11 @@ _LISTENERS = {
     "kafka": _ListenerKind("kafka.server:KafkaServer", "Kafka", "the Kafka protocol", True),
     "amqp": _ListenerKind("amqp.server:AmqpServer", "AMQP", "AMQP 0-9-1"),
     "redis": _ListenerKind("redis.server:RedisServer", "Redis", "Redis Streams"),
+    "openwire": _ListenerKind("activemq.openwire.server:OpenWireServer", "OpenWire", "OpenWire"),
+    "stomp": _ListenerKind("activemq.stomp.server:StompServer", "STOMP", "STOMP"),
+    "stomp_websocket": _ListenerKind(
+        "activemq.stomp.server:StompWebSocketServer", "WebSocket", "STOMP over WebSocket"
+    ),
 }
 
 

@@ -21,8 +21,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from node.config import variable_of
-from node.local_node import LocalNode, NodeEnded, free_ports, is_free
+from node.config import ACTIVEMQ_LISTENERS, variable_of
+from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_free
 from node.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 from node.workers.cpus import usable_cpus
 
@@ -40,7 +40,9 @@ class LocalCluster:
     `http`, each node serves the HTTP API and the console at its `http_url`. With `sqs`, each node
     serves the Amazon SQS API at its `sqs_url`. With `kafka`, Kafka clients connect to
     `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`. With `redis`,
-    each node serves Redis Streams at its `redis_url`. Each node runs `workers` worker processes."""
+    each node serves Redis Streams at its `redis_url`. With `activemq`, each node serves its
+    `openwire_url`, `stomp_endpoint` and `stomp_websocket_url`, and JMS clients connect to
+    `jms_url`. Each node runs `workers` worker processes."""
 
     def __init__(
         self,
@@ -55,6 +57,7 @@ class LocalCluster:
         kafka: bool = False,
         amqp: bool = False,
         redis: bool = False,
+        activemq: bool = False,
         workers: int = 1,
     ) -> None:
         # Set it before the end to look at what a temporary cluster left behind.
@@ -71,6 +74,7 @@ class LocalCluster:
         self.secure = secure
         self.http = http
         listeners = {"http": http, "sqs": sqs, "kafka": kafka, "amqp": amqp, "redis": redis}
+        listeners |= dict.fromkeys(ACTIVEMQ_LISTENERS, activemq)
         self._listeners = [name for name, is_on in listeners.items() if is_on]
         self.tls = TlsDirectory(self.base_dir.absolute() / "tls")
         if secure and not self.tls.ca_file.exists():
@@ -153,6 +157,11 @@ class LocalCluster:
     def kafka_bootstrap(self) -> str:
         """Returns the value of `bootstrap.servers` for Kafka clients."""
         return ",".join(node.kafka_endpoint for node in self.nodes.values())
+
+    @property
+    def jms_url(self) -> str:
+        """Returns the broker URL with which ActiveMQ's JMS client fails over among the nodes."""
+        return failover_url(self.nodes.values())
 
     @property
     def client_options(self) -> dict[str, Any]:

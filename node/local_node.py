@@ -90,6 +90,12 @@ def _wait_until_dead(pids: Iterable[int]) -> None:
             time.sleep(0.005)
 
 
+def failover_url(nodes: Iterable[LocalNode]) -> str:
+    """Returns the JMS broker URL that lists the nodes, or "" if none has an OpenWire port."""
+    urls = ",".join(node.openwire_url for node in nodes if node.openwire_url)
+    return f"failover:({urls})" if urls else ""
+
+
 class LocalNode:
     """Defined by its settings, then started and ended any number of times."""
 
@@ -158,9 +164,34 @@ class LocalNode:
         scheme = "amqps" if self.settings.get("tls_cert_file") else "amqp"
         return f"{scheme}://{self.amqp_endpoint}/%2F" if self.amqp_endpoint else ""
 
-    def _url(self, setting: str) -> str:
+    @property
+    def openwire_endpoint(self) -> str:
+        """Returns `host:port` for JMS clients, or "" if there is no OpenWire port."""
+        return str(self.settings.get("openwire_listen", ""))
+
+    @property
+    def openwire_url(self) -> str:
+        """Returns the broker URL for JMS clients, or "" if there is no OpenWire port."""
+        return self._url("openwire_listen", "tcp", "ssl")
+
+    @property
+    def stomp_endpoint(self) -> str:
+        """Returns `host:port` for STOMP clients, or "" if there is no STOMP port."""
+        return str(self.settings.get("stomp_listen", ""))
+
+    @property
+    def stomp_url(self) -> str:
+        """Returns `stomp_endpoint` as ActiveMQ writes it, or "" if there is no STOMP port."""
+        return self._url("stomp_listen", "stomp", "stomp+ssl")
+
+    @property
+    def stomp_websocket_url(self) -> str:
+        """Returns the URL for STOMP over WebSocket, or "" if there is no such port."""
+        return self._url("stomp_websocket_listen", "ws", "wss")
+
+    def _url(self, setting: str, plain: str = "http", encrypted: str = "https") -> str:
         endpoint = self.settings.get(setting)
-        scheme = "https" if self.settings.get("tls_cert_file") else "http"
+        scheme = encrypted if self.settings.get("tls_cert_file") else plain
         return f"{scheme}://{endpoint}" if endpoint else ""
 
     @property

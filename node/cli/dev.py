@@ -31,7 +31,7 @@ from node.cli.dev_directory import (
 from node.cli.session import parse_pairs
 from node.cli.standard_streams import OutputClosed
 from node.local_cluster import STOP_TIMEOUT_S
-from node.local_node import LocalNode, NodeEnded, free_ports, is_free
+from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_free
 
 _READY_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.2
@@ -84,6 +84,14 @@ _NODE_ENVIRONMENT = {
     " above another --port. Saved in --data-dir.",
 )
 @click.option(
+    "--activemq",
+    is_flag=True,
+    help=f"Serve JMS clients on port {STANDARD_PORTS['openwire_listen']}, STOMP on"
+    f" {STANDARD_PORTS['stomp_listen']} and STOMP over WebSocket on"
+    f" {STANDARD_PORTS['stomp_websocket_listen']}, and 10 higher on each further node; or from 180,"
+    " 140 and 160 above another --port. Saved in --data-dir.",
+)
+@click.option(
     "--set",
     "settings",
     multiple=True,
@@ -98,6 +106,7 @@ def command(
     kafka: bool,
     amqp: bool,
     redis: bool,
+    activemq: bool,
     settings: tuple[str, ...],
 ) -> None:
     """Run a development cluster on 127.0.0.1 until interrupted.
@@ -111,7 +120,14 @@ def command(
     try:
         with dev_directory.locked_directory(data_dir) as directory:
             layout = dev_directory.resolve_layout(
-                directory, nodes, port, secure=secure, kafka=kafka, amqp=amqp, redis=redis
+                directory,
+                nodes,
+                port,
+                secure=secure,
+                kafka=kafka,
+                amqp=amqp,
+                redis=redis,
+                activemq=activemq,
             )
             if not layout.kafka:
                 overrides.setdefault("kafka_listen", "")
@@ -119,6 +135,9 @@ def command(
                 overrides.setdefault("amqp_listen", "")
             if not layout.redis:
                 overrides.setdefault("redis_listen", "")
+            if not layout.activemq:
+                for name in config.ACTIVEMQ_LISTENERS:
+                    overrides.setdefault(f"{name}_listen", "")
             members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
             with _reserved_ports(layout, members):
                 dev_directory.save_layout(directory, layout)
@@ -303,6 +322,11 @@ class DevSupervisor:
             *self._kafka_lines(),
             *self._url_lines("AMQP", [node.amqp_url for node in self._nodes]),
             *self._url_lines("Redis", [node.redis_url for node in self._nodes]),
+            *self._url_lines("JMS", [failover_url(self._nodes)]),
+            *self._url_lines(
+                "STOMP",
+                [f"{node.stomp_url}  {node.stomp_websocket_url}".strip() for node in self._nodes],
+            ),
             "\nIn another terminal:\n",
         ]
         if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):

@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from node.cli import failures
+from node.config import ACTIVEMQ_LISTENERS
 from node.tls.certificates import TlsFileError
 from node.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 
@@ -25,8 +26,20 @@ OPTIONAL_PORT_OFFSETS = {
     "kafka_listen": 40,
     "amqp_listen": 20,
     "redis_listen": 120,
+    "stomp_listen": 140,
+    "stomp_websocket_listen": 160,
+    "openwire_listen": 180,
 }
-STANDARD_PORTS = {"kafka_listen": 9092, "amqp_listen": 5672, "redis_listen": 6379}
+STANDARD_PORTS = {
+    "kafka_listen": 9092,
+    "amqp_listen": 5672,
+    "redis_listen": 6379,
+    "stomp_listen": 61613,
+    "stomp_websocket_listen": 61614,
+    "openwire_listen": 61616,
+}
+# ActiveMQ's standard ports are adjacent, so those of the next node cannot be one higher.
+_STANDARD_PORT_STEPS = {f"{name}_listen": 10 for name in ACTIVEMQ_LISTENERS}
 PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
 _LAYOUT_FILE = "dev.json"
 
@@ -41,6 +54,7 @@ class DevLayout:
     kafka: bool = False
     amqp: bool = False
     redis: bool = False
+    activemq: bool = False
 
     @property
     def node_ids(self) -> range:
@@ -53,7 +67,7 @@ class DevLayout:
     def optional_port(self, setting: str, node_id: int) -> int:
         """Returns the preferred port of an optional listener. Nothing stored depends on it."""
         if setting in STANDARD_PORTS and self.port == DEFAULT_PORT:
-            return STANDARD_PORTS[setting] + node_id - 1
+            return STANDARD_PORTS[setting] + (node_id - 1) * _STANDARD_PORT_STEPS.get(setting, 1)
         return self.port + OPTIONAL_PORT_OFFSETS[setting] + node_id - 1
 
 
@@ -83,6 +97,7 @@ def resolve_layout(
     kafka: bool,
     amqp: bool,
     redis: bool = False,
+    activemq: bool = False,
 ) -> DevLayout:
     """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
 
@@ -93,7 +108,7 @@ def resolve_layout(
     if not path.exists():
         if (directory / "node-1").exists():
             raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
-        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka, amqp, redis)
+        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka, amqp, redis, activemq)
     try:
         fields = json.loads(path.read_bytes())
         saved = DevLayout(
@@ -103,6 +118,7 @@ def resolve_layout(
             kafka or bool(fields.get("kafka")),
             amqp or bool(fields.get("amqp")),
             redis or bool(fields.get("redis")),
+            activemq or bool(fields.get("activemq")),
         )
     except (ValueError, KeyError, TypeError):
         raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None

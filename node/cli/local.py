@@ -51,6 +51,7 @@ from node.local_node import NodeEnded
 @click.option("--kafka", is_flag=True, help="Serve the Kafka protocol on every node.")
 @click.option("--amqp", is_flag=True, help="Serve AMQP 0-9-1 on every node.")
 @click.option("--redis", is_flag=True, help="Serve Redis Streams on every node.")
+@click.option("--activemq", is_flag=True, help="Serve OpenWire and STOMP on every node.")
 def command(
     nodes: int,
     base_dir: Path | None,
@@ -62,6 +63,7 @@ def command(
     kafka: bool,
     amqp: bool,
     redis: bool,
+    activemq: bool,
 ) -> None:
     """Run a local cluster on free ports until interrupted."""
     pairs = dict(setting.partition("=")[::2] for setting in settings)
@@ -76,6 +78,7 @@ def command(
             kafka=kafka,
             amqp=amqp,
             redis=redis,
+            activemq=activemq,
         )
         uvloop.run(_run(cluster, control=control))
     except KeyboardInterrupt:
@@ -115,6 +118,8 @@ async def _run(cluster: LocalCluster, *, control: bool) -> None:
 
 def _welcome(cluster: LocalCluster) -> str:
     scheme = "https" if cluster.secure else "http"
+    first = cluster.nodes[1]
+    stomp_urls = [url for url in (first.stomp_url, first.stomp_websocket_url) if url]
     lines = [
         f"A cluster of {len(cluster.nodes)} nodes is ready. Data and logs: {cluster.base_dir}",
         "",
@@ -128,6 +133,8 @@ def _welcome(cluster: LocalCluster) -> str:
         *(["", f"Kafka: {cluster.kafka_bootstrap}"] if cluster.nodes[1].kafka_endpoint else []),
         *(["", f"AMQP: {cluster.nodes[1].amqp_url}"] if cluster.nodes[1].amqp_url else []),
         *(["", f"Redis: {cluster.nodes[1].redis_url}"] if cluster.nodes[1].redis_url else []),
+        *(["", f"JMS: {cluster.jms_url}"] if cluster.jms_url else []),
+        *(["", f"STOMP: {' '.join(stomp_urls)}"] if stomp_urls else []),
         "",
         "Talk to it from another terminal:",
         "",
@@ -192,6 +199,9 @@ def _status(cluster: LocalCluster) -> dict[str, Any]:
             "kafka_endpoint": node.kafka_endpoint,
             "amqp_url": node.amqp_url,
             "redis_url": node.redis_url,
+            "openwire_url": node.openwire_url,
+            "stomp_endpoint": node.stomp_endpoint,
+            "stomp_websocket_url": node.stomp_websocket_url,
             "data_dir": str(node.data_dir),
             "log": str(node.log_path),
         }

@@ -21,7 +21,7 @@ from prometheus_client.core import Metric
 from cluster import features
 from cluster.tasks import TaskGroup
 from node import startup
-from node.config import ConfigError, NodeConfig
+from node.config import PROTOCOLS, ConfigError, NodeConfig
 from node.protocols.connection.descriptors import raise_open_files_limit
 from node.protocols.http.monitoring import MonitoringPort
 from node.storage.folder import find_set_aside, lock_folder, read_identity
@@ -37,7 +37,11 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_SHARED_PORTS = ("listen", "http_listen", "sqs_listen", "amqp_listen", "redis_listen")
+_SHARED_PORTS = (
+    "listen",
+    "http_listen",
+    *(f"{name}_listen" for name in PROTOCOLS if name != "kafka"),
+)
 # A removed worker can learn of its removal before worker 0 does.
 _REMOVAL_CONFIRMED_WITHIN_S = 10.0
 

@@ -11,7 +11,17 @@ from node.metadata.topics.model import namespace_of
 from node.metadata.topics.names import escape
 from quorumq.v1 import connections_pb2 as pb
 
-PROTOCOLS = ("amqp", "grpc", "http", "kafka", "redis", "sqs")
+PROTOCOLS = (
+    "amqp",
+    "grpc",
+    "http",
+    "kafka",
+    "openwire",
+    "redis",
+    "sqs",
+    "stomp",
+    "stomp_websocket",
+)
 NAME_LENGTH_MAX = 255
 
 

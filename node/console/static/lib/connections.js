@@ -8,8 +8,11 @@ export const PROTOCOLS = {
   kafka: "Kafka",
   grpc: "gRPC",
   http: "HTTP",
+  openwire: "OpenWire",
   redis: "Redis",
   sqs: "SQS",
+  stomp: "STOMP",
+  stomp_websocket: "STOMP over WebSocket",
 };
 
 /** @param {Api.ConnectionInfo} connection */

@@ -151,5 +151,15 @@ export function parseQuantity(text, kind) {
 
 /** @param {string} protocol A key of NodeInfo.protocol_endpoints. */
 export function protocolLabel(protocol) {
-  return { amqp: "AMQP", kafka: "Kafka", redis: "Redis", sqs: "Amazon SQS" }[protocol] ?? protocol;
+  /** @type {Record<string, string>} */
+  const labels = {
+    amqp: "AMQP",
+    kafka: "Kafka",
+    openwire: "OpenWire",
+    redis: "Redis",
+    sqs: "Amazon SQS",
+    stomp: "STOMP",
+    stomp_websocket: "STOMP over WebSocket",
+  };
+  return labels[protocol] ?? protocol;
 }

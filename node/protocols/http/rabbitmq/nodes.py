@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from node.config import PROTOCOLS
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, missing, node_name
 from quorumq.v1 import admin_pb2 as pb
 
-_ENCRYPTED = {"amqp": "amqp/ssl", "http": "https"}
+_RENAMED = {"stomp_websocket": "http/web-stomp"}
+_ENCRYPTED = {
+    "amqp": "amqp/ssl",
+    "http": "https",
+    "stomp": "stomp/ssl",
+    "stomp_websocket": "https/web-stomp",
+}
 
 
 async def cluster_view(call: ManagementCall) -> pb.GetClusterResponse:
@@ -30,10 +37,10 @@ def own_listeners(call: ManagementCall) -> dict[str, str]:
     """Returns this node's endpoints by protocol, under RabbitMQ's names where it has them."""
     config = call.server.node.config
     listeners = {"grpc": config.listen, "clustering": config.peer_listen}
-    for protocol in ("amqp", "http", "kafka", "redis", "sqs"):
+    for protocol in sorted(("http", *PROTOCOLS)):
         if endpoint := getattr(config, f"{protocol}_listen"):
             if config.tls_mode != "required" or protocol not in _ENCRYPTED:
-                listeners[protocol] = endpoint
+                listeners[_RENAMED.get(protocol, protocol)] = endpoint
             if config.tls_cert_file and protocol in _ENCRYPTED:
                 listeners[_ENCRYPTED[protocol]] = endpoint
     return listeners
