@@ -61,11 +61,26 @@ amqp:
 redis:
   enabled: false
 
+# OpenWire, for ActiveMQ's JMS client, on port 61616 of the Service. With `tls`, that port takes ssl://.
+openwire:
+  enabled: false
+
+# STOMP over TCP, on port 61613 of the Service.
+stomp:
+  enabled: false
+
+# STOMP over WebSocket, on port 61614 of the Service. With `tls`, that port takes wss://.
+stompWebSocket:
+  enabled: false
+  # The web pages that may connect, such as https://app.example.com.
+  origins: []
+
 # Load balancers that send a PROXY protocol header, version 1 or 2.
 proxyProtocol:
   # Their networks, such as 10.0.1.0/24. Connections from there need the header. Empty disables it.
   networks: []
-  # The ports behind them: grpc, http, sqs, kafka, amqp or redis. Empty selects all.
+  # The ports behind them: grpc, http, sqs, kafka, amqp, redis, openwire, stomp or stomp_websocket.
+  # Empty selects all.
   listeners: []
   # Also accepts connections without the header from those networks.
   optional: false

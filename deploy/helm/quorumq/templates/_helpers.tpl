@@ -82,7 +82,7 @@ http_listen: "{{ .Values.listenHost }}:9480"
 {{- $service := list $name (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (include "quorumq.host" .) }}
 http_allowed_hosts: {{ concat $service .Values.http.hosts | join "," | quote }}
 {{- end }}
-{{- /* After `helm upgrade --reuse-values` from an older chart, `sqs`, `kafka`, `amqp` and `redis` may be missing. */}}
+{{- /* After `helm upgrade --reuse-values` from an older chart, the values of a protocol may be missing. */}}
 {{- if (.Values.sqs).enabled }}
 sqs_listen: "{{ .Values.listenHost }}:9460"
 {{- end }}
@@ -94,6 +94,18 @@ amqp_listen: "{{ .Values.listenHost }}:5672"
 {{- end }}
 {{- if (.Values.redis).enabled }}
 redis_listen: "{{ .Values.listenHost }}:6379"
+{{- end }}
+{{- if (.Values.openwire).enabled }}
+openwire_listen: "{{ .Values.listenHost }}:61616"
+{{- end }}
+{{- if (.Values.stomp).enabled }}
+stomp_listen: "{{ .Values.listenHost }}:61613"
+{{- end }}
+{{- if (.Values.stompWebSocket).enabled }}
+stomp_websocket_listen: "{{ .Values.listenHost }}:61614"
+{{- with .Values.stompWebSocket.origins }}
+stomp_websocket_origins: {{ join "," . | quote }}
+{{- end }}
 {{- end }}
 {{- if .Values.tls.secretName }}
 tls_mode: {{ .Values.tls.mode }}

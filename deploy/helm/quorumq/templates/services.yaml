@@ -41,3 +41,12 @@ spec:
     {{- if (.Values.redis).enabled }}
     - {name: redis, port: 6379, targetPort: redis}
     {{- end }}
+    {{- if (.Values.openwire).enabled }}
+    - {name: openwire, port: 61616, targetPort: openwire}
+    {{- end }}
+    {{- if (.Values.stomp).enabled }}
+    - {name: stomp, port: 61613, targetPort: stomp}
+    {{- end }}
+    {{- if (.Values.stompWebSocket).enabled }}
+    - {name: stomp-websocket, port: 61614, targetPort: stomp-websocket}
+    {{- end }}

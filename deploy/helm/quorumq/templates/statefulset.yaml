@@ -115,6 +115,15 @@ spec:
             {{- if (.Values.redis).enabled }}
             - {name: redis, containerPort: 6379}
             {{- end }}
+            {{- if (.Values.openwire).enabled }}
+            - {name: openwire, containerPort: 61616}
+            {{- end }}
+            {{- if (.Values.stomp).enabled }}
+            - {name: stomp, containerPort: 61613}
+            {{- end }}
+            {{- if (.Values.stompWebSocket).enabled }}
+            - {name: stomp-websocket, containerPort: 61614}
+            {{- end }}
           # /healthz succeeds while a node waits for its peers, which a restart would not help.
           startupProbe:
             httpGet:
