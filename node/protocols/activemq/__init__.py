@@ -1,0 +1,1 @@
+"""Serves the clients of ActiveMQ Classic: STOMP and OpenWire on one destination model."""

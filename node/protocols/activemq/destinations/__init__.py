@@ -1,0 +1,1 @@
+"""Maps the destinations of ActiveMQ to queues and topics, for both of its protocols."""

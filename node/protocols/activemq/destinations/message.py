@@ -1,0 +1,91 @@
+"""Defines a message as both protocols see it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from node.protocols.activemq.destinations.destination import Destination
+
+DEFAULT_PRIORITY = 4
+
+
+class BodyType(IntEnum):
+    """Lists the message types of JMS. The values are stored."""
+
+    NONE = 0
+    TEXT = 1  # The body is UTF-8.
+    BYTES = 2
+    # The broker never reads these three bodies.
+    MAP = 3
+    STREAM = 4
+    OBJECT = 5
+
+
+class Byte(int):
+    """Marks a property as a Java byte. A plain `int` is a long."""
+
+    __slots__ = ()
+
+
+class Short(int):
+    """Marks a property as a Java short."""
+
+    __slots__ = ()
+
+
+class Int(int):
+    """Marks a property as a Java int."""
+
+    __slots__ = ()
+
+
+class Float(float):
+    """Marks a property as a Java float. A plain `float` is a double."""
+
+    __slots__ = ()
+
+
+class Char(str):
+    """Marks a property as a Java char."""
+
+    __slots__ = ()
+
+
+class Nested(bytes):
+    """Holds a list or map property in OpenWire's encoding, beginning with its type code."""
+
+    __slots__ = ()
+
+
+PropertyValue = str | bool | int | float | bytes | None
+
+
+@dataclass(slots=True)
+class Message:
+    """Holds a message to send, or one that is delivered. Receivers must not modify it.
+
+    Scheduling (`AMQ_SCHEDULED_*`) is requested with properties, as numbers or as text.
+    """
+
+    # On delivery, this is the queue or topic that holds the message, and never a pattern.
+    destination: Destination
+    body: bytes | None = None
+    body_type: BodyType = BodyType.BYTES
+    properties: dict[str, PropertyValue] = field(default_factory=dict)
+    # The sender must give a unique id. A record of another protocol gets a stable one on delivery.
+    message_id: str = ""
+    correlation_id: str | None = None
+    reply_to: Destination | None = None
+    type: str | None = None
+    priority: int = DEFAULT_PRIORITY
+    is_persistent: bool = True
+    timestamp_ms: int = 0  # 0 means none
+    expires_at_ms: int = 0  # 0 means never
+    group_id: str | None = None
+    group_sequence: int = 0
+    user_id: str | None = None
+    # The model sets this for dead letters, and for composite and virtual destinations.
+    original_destination: Destination | None = None
+    # An adapter gets these bytes back unchanged. Any producer may have written them.
+    extra: bytes = b""
