@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from node.filters.java_values import PropertyValue
 from node.protocols.activemq.destinations.destination import Destination
 
 DEFAULT_PRIORITY = 4
@@ -22,43 +23,10 @@ class BodyType(IntEnum):
     OBJECT = 5
 
 
-class Byte(int):
-    """Marks a property as a Java byte. A plain `int` is a long."""
-
-    __slots__ = ()
-
-
-class Short(int):
-    """Marks a property as a Java short."""
-
-    __slots__ = ()
-
-
-class Int(int):
-    """Marks a property as a Java int."""
-
-    __slots__ = ()
-
-
-class Float(float):
-    """Marks a property as a Java float. A plain `float` is a double."""
-
-    __slots__ = ()
-
-
-class Char(str):
-    """Marks a property as a Java char."""
-
-    __slots__ = ()
-
-
 class Nested(bytes):
     """Holds a list or map property in OpenWire's encoding, beginning with its type code."""
 
     __slots__ = ()
-
-
-PropertyValue = str | bool | int | float | bytes | None
 
 
 @dataclass(slots=True)
