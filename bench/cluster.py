@@ -64,6 +64,10 @@ class MeasuredCluster(Protocol):
     def redis_endpoints(self) -> dict[int, str]:
         """Where nodes serve the Redis protocol, by node id; empty unless it was asked for."""
 
+    @property
+    def openwire_urls(self) -> dict[int, str]:
+        """Where nodes serve JMS clients, by node id; empty unless it was asked for."""
+
     async def kill(self, node_id: int) -> None: ...
     async def start(self, node_id: int) -> None:
         """Returns before the node is ready."""
@@ -97,6 +101,7 @@ class LaunchedCluster:
         kafka: bool = False,
         amqp: bool = False,
         redis: bool = False,
+        activemq: bool = False,
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self.access = self.root_access = BenchAccess()
@@ -106,6 +111,7 @@ class LaunchedCluster:
         self._kafka = kafka
         self._amqp = amqp
         self._redis = redis
+        self._activemq = activemq
         self._nodes = nodes
         self._environment = dict(environment or {})
         self._settings = dict(settings or {})
@@ -157,6 +163,11 @@ class LaunchedCluster:
         nodes = self._status["nodes"] if self._redis else {}
         return {int(i): node["redis_url"].partition("://")[2] for i, node in nodes.items()}
 
+    @property
+    def openwire_urls(self) -> dict[int, str]:
+        nodes = self._status["nodes"] if self._activemq else {}
+        return {int(i): node["openwire_url"] for i, node in nodes.items()}
+
     async def kill(self, node_id: int) -> None:
         await self._ask(f"kill {node_id}")
 
@@ -178,6 +189,7 @@ class LaunchedCluster:
         arguments += ["--kafka"] if self._kafka else []
         arguments += ["--amqp"] if self._amqp else []
         arguments += ["--redis"] if self._redis else []
+        arguments += ["--activemq"] if self._activemq else []
         for name, value in self._settings.items():
             arguments += ["--set", f"{name}={value}"]
         self._process = await asyncio.create_subprocess_exec(
@@ -245,6 +257,7 @@ class ExternalCluster:
         self.kafka_endpoints: dict[int, str] = {}
         self.amqp_urls: dict[int, str] = {}
         self.redis_endpoints: dict[int, str] = {}
+        self.openwire_urls: dict[int, str] = {}
 
     async def kill(self, node_id: int) -> None:
         raise ClusterFailed(f"node {node_id} of an external cluster is not ours to kill")

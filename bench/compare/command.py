@@ -15,7 +15,7 @@ import uvloop
 
 from bench.cluster import ClusterFailed
 from bench.compare.amqp_workloads import CONNECTIONS
-from bench.compare.install import AMQP_PROTOCOL, COMPARISONS, PEERS, SAME_CLIENT, install, require
+from bench.compare.install import COMPARISONS, KAFKA_PROTOCOL, PEERS, SAME_CLIENT, install, require
 from bench.compare.plot import svg
 from bench.compare.report import PLOT_FILE, ComparisonRow, markdown, with_results
 from bench.compare.rounds import compare_with, selected_workloads
@@ -55,12 +55,13 @@ def compare(
     page: Path | None,
     report_only: bool,
 ) -> None:
-    """Measure quorumq in alternation with RabbitMQ, Kafka and Redis. By default, all are run.
+    """Measure quorumq in alternation with RabbitMQ, Kafka, Redis and ActiveMQ, by default all.
 
     `rabbitmq` and `kafka` drive each broker with its own client. `kafka-protocol` drives quorumq
     and Kafka with the same Kafka client, and `amqp-protocol` drives quorumq and RabbitMQ with the
     same AMQP client. `redis-protocol` does likewise with Redis, which has two replicas and flushes
-    every write. `floor` is a replicated, flushed write in Python without Raft or a broker.
+    every write, and `activemq-protocol` with one ActiveMQ broker and its JMS client. `floor` is a
+    replicated, flushed write in Python without Raft or a broker.
     """
     for peer in peers:
         if not selected_workloads(peer, names):
@@ -120,7 +121,7 @@ def _measure(
     rows, memory_mb = uvloop.run(comparison)
     if memory_mb:
         peaks = " and ".join(f"{mb:,.0f} MB ({name})" for name, mb in memory_mb.items())
-        load = f" with {CONNECTIONS:,} connections" if peer == AMQP_PROTOCOL else ""
+        load = "" if peer == KAFKA_PROTOCOL else f" with {CONNECTIONS:,} connections"
         conditions += f" The peak memory of a node{load} was {peaks}."
     save_run(output / f"{peer}.json", conditions, rows)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 import subprocess
 import sys
@@ -27,14 +28,16 @@ PEERS = {
     "kafka": PeerRelease("Kafka", "4.4.0", "confluent-kafka", "2.16.2"),
 }
 # In these comparisons quorumq is driven by the peer's client too.
-SAME_CLIENT = ("kafka-protocol", "amqp-protocol", "redis-protocol")
-KAFKA_PROTOCOL, AMQP_PROTOCOL, REDIS_PROTOCOL = SAME_CLIENT
+SAME_CLIENT = ("kafka-protocol", "amqp-protocol", "redis-protocol", "activemq-protocol")
+KAFKA_PROTOCOL, AMQP_PROTOCOL, REDIS_PROTOCOL, ACTIVEMQ_PROTOCOL = SAME_CLIENT
 PEERS[KAFKA_PROTOCOL] = PEERS["kafka"]
 PEERS[AMQP_PROTOCOL] = replace(PEERS["rabbitmq"], client="amqp091-go", client_version="1.17.0")
 PEERS[REDIS_PROTOCOL] = PeerRelease("Redis", "8.8.0", "a minimal client", "")
+PEERS[ACTIVEMQ_PROTOCOL] = PeerRelease("ActiveMQ", "6.3.3", "activemq-client", "6.3.3")
 FLOOR = "floor"  # This peer is part of the benchmark, so it needs no installation.
 COMPARISONS = (*PEERS, FLOOR)
 AMQP_CLIENT_SOURCES = Path(__file__).with_name("amqp_client")
+ACTIVEMQ_SOURCES = Path(__file__).with_name("activemq")
 
 
 def broker_folder(peer: str, cache: Path) -> Path:
@@ -59,12 +62,16 @@ def install(peer: str, cache: Path) -> None:
         command += [f"{release.name.lower()}-server=={release.version}"]
     else:
         require("java")
-        command = ["mvn", "--quiet", "--batch-mode", "-f", str(Path(__file__).with_name("pom.xml"))]
-        command += ["dependency:copy-dependencies", f"-Dkafka.version={release.version}"]
+        sources = ACTIVEMQ_SOURCES if peer == ACTIVEMQ_PROTOCOL else Path(__file__).parent
+        command = ["mvn", "--quiet", "--batch-mode", "-f", str(sources / "pom.xml")]
+        command += ["dependency:copy-dependencies"]
+        command += [f"-D{release.name.lower()}.version={release.version}"]
         command += [f"-DoutputDirectory={broker}"]
     install_once(broker, command)
     if peer == AMQP_PROTOCOL:
         build_amqp_client(cache)
+    elif peer == ACTIVEMQ_PROTOCOL:
+        build_activemq_programs(cache)
     elif peer != REDIS_PROTOCOL:
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(client)]
         install_once(client, [*pip, f"{release.client}=={release.client_version}"])
@@ -83,6 +90,17 @@ def build_amqp_client(cache: Path) -> Path:
     if built.returncode:
         raise ClusterFailed(f"cannot build {program.name}: go exited with code {built.returncode}")
     return program
+
+
+def build_activemq_programs(cache: Path) -> str:
+    """Compiles the broker's launcher and the JMS client once, and returns their class path."""
+    sources = sorted(ACTIVEMQ_SOURCES.glob("src/*.java"))
+    digest = hashlib.sha256(b"".join(map(Path.read_bytes, sources))).hexdigest()[:12]
+    jars = broker_folder(ACTIVEMQ_PROTOCOL, cache)
+    classes = jars / f"classes-{digest}"
+    command = ["javac", "--release", "17", "-proc:none", "-cp", f"{jars}/*", "-d", str(classes)]
+    install_once(classes, [*command, *map(str, sources)])
+    return f"{classes}:{jars}/*"
 
 
 def install_once(folder: Path, command: list[str]) -> None:

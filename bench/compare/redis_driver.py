@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
@@ -12,6 +11,7 @@ from uuid import uuid4
 
 from bench.cluster import MeasuredCluster
 from bench.compare.driver import NODES
+from bench.compare.processes import unused_ports
 from bench.compare.redis_client import StreamClient, stream_client
 from bench.compare.redis_server import redis_server
 from bench.health import whole
@@ -75,7 +75,7 @@ async def replicated_redis(cache: Path, folder: Path) -> AsyncIterator[RedisDriv
     async with AsyncExitStack() as servers:
         primary = 0
         for number in range(NODES):
-            port, home = _free_port(), folder / str(number)
+            port, home = unused_ports(1)[0], folder / str(number)
             home.mkdir()
             role = ("--replicaof", "127.0.0.1", str(primary)) if primary else ()
             server = await servers.enter_async_context(
@@ -85,8 +85,3 @@ async def replicated_redis(cache: Path, folder: Path) -> AsyncIterator[RedisDriv
                 await server.logged("Background AOF rewrite finished successfully")
             primary = primary or port
         yield RedisDriver(f"127.0.0.1:{primary}")
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])

@@ -11,11 +11,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.cluster import ClusterFailed, LaunchedCluster
+from bench.compare.activemq_driver import JmsDriver, jms_drivers
+from bench.compare.activemq_workloads import activemq_workloads
 from bench.compare.amqp_driver import AmqpDriver, QuorumqAmqpNodes, RabbitmqAmqpNodes
-from bench.compare.amqp_workloads import amqp_workloads, hold_connections
+from bench.compare.amqp_workloads import CONNECTIONS, amqp_workloads, hold_connections
 from bench.compare.driver import NODES, KafkaProtocolDriver, NamedDriver
 from bench.compare.floor_driver import floor_cluster
 from bench.compare.install import (
+    ACTIVEMQ_PROTOCOL,
     AMQP_PROTOCOL,
     FLOOR,
     KAFKA_PROTOCOL,
@@ -38,7 +41,11 @@ from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
 
 def selected_workloads(peer: str, names: Sequence[str]) -> list[ComparedWorkload]:
     """Returns the peer's workloads that have these names, or all of them without names."""
-    special = {AMQP_PROTOCOL: amqp_workloads, REDIS_PROTOCOL: redis_workloads}
+    special = {
+        AMQP_PROTOCOL: amqp_workloads,
+        REDIS_PROTOCOL: redis_workloads,
+        ACTIVEMQ_PROTOCOL: activemq_workloads,
+    }
     workloads = special[peer]() if peer in special else workloads_for(peer)
     return [workload for workload in workloads if not names or workload.name in names]
 
@@ -67,17 +74,21 @@ async def compare_with(
                 )
                 for driver, theirs in zip(drivers[1:], others, strict=True)
             ]
-        if names or peer not in (KAFKA_PROTOCOL, AMQP_PROTOCOL):
+        if names or peer not in (KAFKA_PROTOCOL, AMQP_PROTOCOL, ACTIVEMQ_PROTOCOL):
             return rows, {}
         return rows, {driver.name: await _peak_memory_mb(driver) for driver in drivers}
 
 
 async def _peak_memory_mb(driver: NamedDriver) -> float:
-    """Returns the peak of the whole run, which for AMQP ends with many open connections."""
+    """Returns the peak of the whole run, which except for Kafka ends with many open connections."""
     if isinstance(driver, KafkaProtocolDriver):
         return driver.nodes.peak_rss_mb
-    assert isinstance(driver, AmqpDriver)
-    await hold_connections(driver)
+    if isinstance(driver, JmsDriver):
+        async with driver.queue() as queue:
+            await queue.run("hold", CONNECTIONS)
+    else:
+        assert isinstance(driver, AmqpDriver)
+        await hold_connections(driver)
     return driver.peak_rss_mb
 
 
@@ -110,9 +121,9 @@ async def _measure(
 @asynccontextmanager
 async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
     """Starts both clusters and yields their drivers, quorumq's first."""
-    is_kafka, is_amqp, is_redis = (peer == name for name in SAME_CLIENT)
+    is_kafka, is_amqp, is_redis, is_activemq = (peer == name for name in SAME_CLIENT)
     async with LaunchedCluster(
-        nodes=NODES, kafka=is_kafka, amqp=is_amqp, redis=is_redis
+        nodes=NODES, kafka=is_kafka, amqp=is_amqp, redis=is_redis, activemq=is_activemq
     ) as cluster:
         native = QuorumqDriver(cluster.servers)
         with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
@@ -123,6 +134,10 @@ async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
             if is_redis:
                 async with replicated_redis(cache, Path(folder)) as redis:
                     yield [ListenerDriver(cluster), redis]
+                return
+            if is_activemq:
+                async with jms_drivers(cluster, cache, Path(folder)) as drivers:
+                    yield [*drivers]
                 return
             # The drivers are imported late, so that they use the client libraries in the cache.
             sys.path.insert(0, str(client_folder(peer, cache)))

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from bench.compare.install import AMQP_PROTOCOL, FLOOR, KAFKA_PROTOCOL, REDIS_PROTOCOL
+from bench.compare.install import (
+    ACTIVEMQ_PROTOCOL,
+    AMQP_PROTOCOL,
+    FLOOR,
+    KAFKA_PROTOCOL,
+    REDIS_PROTOCOL,
+)
 
 RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
     FLOOR: {"single": 1 / 1.6},
@@ -25,4 +31,5 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
         "get": 1,
     },
     REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 1},
+    ACTIVEMQ_PROTOCOL: {"64-producers": 1, "consume": 1},
 }

@@ -1,0 +1,39 @@
+"""Defines the workloads of `bench compare activemq-protocol`, which the Java client times."""
+
+from __future__ import annotations
+
+from bench.compare.activemq_driver import JmsDriver
+from bench.compare.driver import NamedDriver
+from bench.compare.workloads import ComparedWorkload, WorkerDrain
+
+PRODUCERS = 64
+
+
+class PersistentSending:
+    name = "64-producers"
+    title = f"Persistent sends from {PRODUCERS} connections"
+    unit = "messages/s"
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, JmsDriver)
+        async with driver.queue() as queue:
+            sent, took_s = await queue.run("produce", PRODUCERS, round(1000 * seconds))
+            await queue.run("consume", sent)  # This fails unless each was stored once.
+        return sent / took_s
+
+
+class JmsDrain(WorkerDrain):
+    """One consumer has the client's default prefetch and acknowledges automatically."""
+
+    async def timed_drain(self, driver: NamedDriver, jobs: int) -> tuple[int, float]:
+        assert isinstance(driver, JmsDriver)
+        async with driver.queue() as queue:
+            await queue.run("fill", jobs)
+            return await queue.run("consume", jobs)
+
+
+def activemq_workloads() -> list[ComparedWorkload]:
+    return [
+        PersistentSending(),
+        JmsDrain("consume", "Receive with automatic acknowledgement", 1, None, "messages/s"),
+    ]
