@@ -1,1 +1,1 @@
-"""Selects records by CEL expressions and by wildcard patterns on their subjects."""
+"""Selects records by CEL expressions, JMS selectors and wildcard patterns on their subjects."""

@@ -1,0 +1,21 @@
+"""Combines the CEL filter and the selector of a subscription into one test of a record."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from node.filters.cel import record_filter
+from node.filters.jms_fields import selector_lookup
+from node.filters.selector import compile_selector
+from quorumq.v1 import records_pb2 as pb
+
+
+def record_predicate(cel_filter: str, selector: str) -> Callable[[pb.Record], bool] | None:
+    """Returns None if both are empty. A record must match both. Raises FilterError."""
+    passes = record_filter(cel_filter) if cel_filter else None
+    if not selector:
+        return passes
+    matches = compile_selector(selector).matches
+    if passes is None:
+        return lambda record: matches(selector_lookup(record))
+    return lambda record: passes(record) and matches(selector_lookup(record))
