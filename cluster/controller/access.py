@@ -51,6 +51,9 @@ class ControllerAccess:
         self._base_log_ms = 0  # log time and monotonic time when this replica became leader
         self._base_monotonic_ms = 0
         self._version_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        # The stored commit index is only a hint. Until the first refresh, the catalog can therefore
+        # lack changes that this node applied before it restarted.
+        self.has_refreshed = False
         machine.on_leadership(self._leadership_changed)
         machine.on_change(self._catalog_changed)
         host.calls.serve(self._propose_method, self._serve)
@@ -201,6 +204,7 @@ class ControllerAccess:
                 while True:
                     try:
                         await self.shows(max(1, await self._leaders_version(timeout_ms)))
+                        self.has_refreshed = True
                         return
                     except (PeerError, RaftRefused) as error:
                         last_error = str(error)

@@ -92,6 +92,8 @@ class Authenticator:
             if self._mode is AuthMode.REQUIRED:
                 raise _rejected("this cluster requires a token, a password or a client certificate")
             return ANONYMOUS
+        if not self._access.controller.has_refreshed:
+            await self._catch_up_after_start(presented)
         if isinstance(presented, Password):
             return self._repeated(presented, origin) or await self._log_in(presented, origin)
         known = self._known(presented)
@@ -112,6 +114,15 @@ class Authenticator:
         """Answers a client's first SCRAM message, without revealing whether its user exists."""
         await self._refresh()
         return exchange.challenge(self._verifier)
+
+    async def _catch_up_after_start(self, presented: Credentials | ClientCertificate) -> None:
+        """Keeps a restart from undoing a revocation. The root token is not in the catalog."""
+        known = self._known(presented)
+        if known is not None and known.method is AuthMethod.ROOT_TOKEN:
+            return
+        if not await self._refresh():
+            text = "this node has not reached the controller since it started"
+            raise RequestRefused("NO_LEADER", f"{text}, so it may have missed a revocation")
 
     async def _refresh(self) -> bool:
         """Returns whether the catalog includes what other nodes have committed until now.

@@ -148,6 +148,30 @@ async def test_without_a_controller_known_callers_work_and_others_may_retry(s):
         await s.api.security.who_am_i(WHO, caller("unknown")())
 
 
+@pytest.mark.parametrize("end", [revoke_token, disable_user, revoke_right])
+def test_a_restart_does_not_undo_a_revocation(end):
+    @secured
+    async def scenario(s):
+        user = await s.user("user", "admin shop/*")
+        await end(s)
+        node = s.cluster.nodes[2]
+        await node.broker.controller.refresh()
+        await node.crash()
+        s.cluster.network.isolate(2, among=s.cluster.nodes)
+        node.start()
+        await s.cluster.until(lambda: "user" in node.broker.controller.catalog.users, "replay")
+        request = admin.GetMetadataRequest(topics=[TOPIC])
+        with refused("NO_LEADER"):
+            await s.api.admin.get_metadata(request, user())
+        assert (await s.api.security.who_am_i(WHO, root())).unrestricted
+        s.cluster.network.heal()
+        await node.broker.controller.refresh()
+        with refused("(PERMISSION_DENIED|UNAUTHENTICATED)"):
+            await s.api.admin.get_metadata(request, user())
+
+    scenario()
+
+
 @secured
 async def test_failed_attempts_are_limited_per_host(s):
     user, guess = await s.user("user"), caller(s.tokens["user"].secret[:-4] + "AAAA")
