@@ -11,17 +11,7 @@ from node.metadata.topics.model import namespace_of
 from node.metadata.topics.names import escape
 from quorumq.v1 import connections_pb2 as pb
 
-PROTOCOLS = (
-    "amqp",
-    "grpc",
-    "http",
-    "kafka",
-    "openwire",
-    "redis",
-    "sqs",
-    "stomp",
-    "stomp_websocket",
-)
+PROTOCOLS = ("amqp", "grpc", "http", "kafka", "openwire", "redis", "sqs", "stomp")
 NAME_LENGTH_MAX = 255
 
 

@@ -3,16 +3,38 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from contextlib import suppress
 
 from node.protocols.connection.client import ClientConnection
 
 _SILENT_TICKS_MAX = 4
+_KEEPALIVE = (("TCP_KEEPIDLE", 300), ("TCP_KEEPINTVL", 100), ("TCP_KEEPCNT", 3))
+
+
+def enable_keepalive(transport: asyncio.BaseTransport) -> None:
+    """Lets the kernel find a client without heartbeats whose machine has gone."""
+    if (sock := transport.get_extra_info("socket")) is not None:
+        with suppress(OSError, AttributeError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in _KEEPALIVE:
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
 class HeartbeatTimer:
     """Ticks twice per interval. It counts ticks, so a stall of the node closes no connection."""
 
-    def __init__(self, connection: ClientConnection, frame: bytes, interval_s: float) -> None:
+    def __init__(
+        self,
+        connection: ClientConnection,
+        frame: bytes,
+        interval_s: float,
+        *,
+        sends: bool = True,
+        watches: bool = True,
+    ) -> None:
+        """A protocol with an interval for each direction uses two timers, with one task each."""
+        self._sends, self._watches = sends, watches
         self._connection = connection
         self._frame = frame
         self._interval_s = interval_s
@@ -29,10 +51,13 @@ class HeartbeatTimer:
         if self._connection.is_lost:
             return
         self._timer = asyncio.get_running_loop().call_later(self._interval_s / 2, self._tick)
-        if not output.has_written:
-            output.send(self._frame)
-            output.flush()
-        output.has_written = False
+        if self._sends:
+            if not output.has_written:
+                output.send(self._frame)
+                output.flush()
+            output.has_written = False
+        if not self._watches:
+            return
         is_silent = intake.is_reading and intake.received_bytes == self._received_bytes
         self._received_bytes = intake.received_bytes
         self._silent_ticks = self._silent_ticks + 1 if is_silent else 0

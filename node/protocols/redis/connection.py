@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections import deque
 from collections.abc import Coroutine
-from contextlib import suppress
 from typing import Any
 
 from node.auth.credentials import Credentials
 from node.protocols.connection.client import ClientConnection
+from node.protocols.connection.heartbeats import enable_keepalive
 from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis import transactions
@@ -39,7 +38,6 @@ _OTHERS_IN_FLIGHT_MAX = 256
 _OVERLAPPING_IDS_MAX = 4_096
 _COMMANDS_PER_TURN = 1_024
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
-_KEEPALIVE = (("TCP_KEEPIDLE", 300), ("TCP_KEEPINTVL", 100), ("TCP_KEEPCNT", 3))
 _FIRST_ID_AT = {"xack": 3, "xdel": 2}
 _XADD_NAMES = (b"XADD", b"xadd")
 _HTTP_WORDS = (b"post", b"host:")
@@ -67,12 +65,7 @@ class RedisConnection(ClientConnection):
     # --- the connection layer
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # Connections never time out, so only this finds a client whose machine has gone.
-        if (sock := transport.get_extra_info("socket")) is not None:
-            with suppress(OSError, AttributeError):
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                for option, value in _KEEPALIVE:
-                    sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        enable_keepalive(transport)  # Connections never time out.
         self.session.shared.sessions[self.session] = None
         super().connection_made(transport)
 

@@ -12,7 +12,6 @@ export const PROTOCOLS = {
   redis: "Redis",
   sqs: "SQS",
   stomp: "STOMP",
-  stomp_websocket: "STOMP over WebSocket",
 };
 
 /** @param {Api.ConnectionInfo} connection */
