@@ -17,8 +17,8 @@ _KEYWORDS = frozenset(
 # Two hyphens begin a comment only if a line break follows somewhere.
 _PATTERN = r"""
     (?P<space>[ \t\n\r\f]++ | --[^\n\r]*+[\n\r] | /\*.*?\*/)
-  | (?P<text>'(?:[^']|'')*+')
-  | (?P<quoted>"(?:[^"]|"")++")
+  | (?P<text>'(?:[^']|'')*')
+  | (?P<quoted>"(?:[^"]|"")+")
   | (?P<double>(?:\d++\.\d*+|\.\d++)(?:e[+-]?\d++)? | \d++e[+-]?\d++)
   | (?P<integer>0x[\da-f]++ | [1-9]\d*+l? | 0[0-7]*+)
   | (?P<name>[a-z_$][\w$HYPHEN]*+)
