@@ -37,6 +37,9 @@ type ConsumerOptions struct {
 	Priority int
 	// Name is a label for session listings.
 	Name string
+	// Selector is an SQL-92 condition on headers, such as "region = 'eu'". The consumer of a queue receives only the
+	// records that match it, and the others stay for other consumers.
+	Selector string
 	// MaxMessageBytes limits the size of a record, from 64 KiB to 64 MiB. The default is 4 MiB.
 	MaxMessageBytes int
 	// OnAssigned is called before the first record of a stream partition that the consumer has gained. It holds up
@@ -64,6 +67,8 @@ func (o *ConsumerOptions) resolve() error {
 		return invalid("Priority is 0 to 9, not %d", o.Priority)
 	case len(o.Name) > 200 || !utf8.ValidString(o.Name):
 		return invalid("Name has at most 200 bytes of UTF-8")
+	case len(o.Selector) > 8192 || !utf8.ValidString(o.Selector):
+		return invalid("Selector has at most 8192 bytes of UTF-8")
 	}
 	return err
 }

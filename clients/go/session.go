@@ -114,6 +114,7 @@ func (c consumeStream) openingRequests() []*pb.ConsumeRequest {
 	s.window = c.windowSize()
 	open := &pb.OpenSession{
 		Topic: c.topic, Subscription: c.subscription, ConsumerName: o.Name, Priority: uint32(o.Priority),
+		Selector:         o.Selector,
 		SessionTimeoutMs: o.SessionTimeout.Milliseconds(), LeaseMs: new(c.lease.Milliseconds()),
 		WindowRecords: uint32(s.window), WindowBytes: uint64(o.WindowBytes), MaxMessageBytes: uint32(o.MaxMessageBytes),
 		AcceptCodecs: []pb.Codec{pb.Codec_CODEC_ZSTD}, AcceptAttachedSettled: true, LastOffsets: c.assignments.resume(),

@@ -15,6 +15,7 @@ details that cannot be parsed or that contradict the record are ignored.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -65,6 +66,7 @@ _LETTERS: dict[type, str] = {
     bytes: "[",
 }
 _INTEGERS = {"B": (JavaByte, 1 << 7), "S": (JavaShort, 1 << 15), "I": (JavaInt, 1 << 31)}
+_SEQUENCE = re.compile(r"[+-]?[0-9]{1,19}")
 _FLOAT_MAX = 3.4028234663852886e38
 
 
@@ -153,6 +155,7 @@ def read_fields(record: pb.Record) -> JmsFields:
         names = [jms if jms in properties else name for jms, name in _WELL_KNOWN.items()]
         # Other protocols have no separate properties, and `type` is a common name for one.
         values = [properties.get(n) if n == "type" else properties.pop(n, None) for n in names]
+        fields.group_sequence = _sequence_in(properties.pop("JMSXGroupSeq", None))
     else:
         values = [properties.pop(name, None) for name in details.header_names.values()]
         stored = details.stored
@@ -225,6 +228,20 @@ def _group_id(record: pb.Record) -> str | None:
     return text if isinstance(text, str) else text.decode(errors="backslashreplace")
 
 
+def _group_sequence(record: pb.Record, details: _Details | None) -> int:
+    """Other protocols set the header `JMSXGroupSeq`, to close a group with a negative number."""
+    if details is not None:
+        return details.stored.group_sequence
+    header = next((one for one in record.headers if one.name == "JMSXGroupSeq"), None)
+    return 0 if header is None else _sequence_in(_value_of(header))
+
+
+def _sequence_in(value: PropertyValue) -> int:
+    if isinstance(value, str) and _SEQUENCE.fullmatch(value):
+        value = int(value)
+    return min(max(value, -(1 << 31)), (1 << 31) - 1) if type(value) is int else 0
+
+
 def _expiration(record: pb.Record) -> int:
     """A time to live counts from the append, for which the producer's timestamp stands in."""
     if record.ttl_ms and record.timestamp_ms:
@@ -237,7 +254,7 @@ _JMS_HEADERS: dict[str, Callable[[pb.Record, _Details | None, int], object]] = {
     "JMSTimestamp": lambda record, _, __: record.timestamp_ms,
     "JMSExpiration": lambda record, _, __: _expiration(record),
     "JMSXGroupID": lambda record, _, __: _group_id(record),
-    "JMSXGroupSeq": lambda _, details, __: JavaInt(details.stored.group_sequence if details else 0),
+    "JMSXGroupSeq": lambda record, details, _: JavaInt(_group_sequence(record, details)),
     "JMSDestination": lambda _, details, __: (details and details.stored.destination) or None,
     "JMSDeliveryMode": lambda _, details, __: (
         "NON_PERSISTENT" if details and details.stored.is_non_persistent else "PERSISTENT"

@@ -68,6 +68,7 @@ class Consumer:
         session_timeout_ms: Duration = 30_000,
         priority: int = 0,
         name: str = "",
+        selector: str = "",
         max_message_bytes: int = MAX_MESSAGE_BYTES,
         timeout_ms: Duration = 30_000,
         on_assigned: PartitionListener | None = None,
@@ -79,6 +80,7 @@ class Consumer:
         check_plain_function("on_revoked", on_revoked)
         self.topic = topic
         self.subscription = subscription
+        self.selector = selector
         self.closed = False
         self._connection = connection
         self._is_adaptive = window_records is None
@@ -92,6 +94,7 @@ class Consumer:
             subscription=subscription,
             session_timeout_ms=milliseconds("session_timeout_ms", session_timeout_ms),
             consumer_name=name,
+            selector=selector,
             priority=priority,
             window_records=window_records or WINDOW_MAX,
             window_bytes=window_bytes,

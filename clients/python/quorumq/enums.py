@@ -155,6 +155,8 @@ class WaitReason(IntEnum):
     IN_TRANSACTION = 13
     BEHIND_TRANSACTION = 14
     PREPARED = 15
+    NOT_SELECTED = 16
+    GROUP_BUSY = 17
 
 
 class TransactionState(IntEnum):

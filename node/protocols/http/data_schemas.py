@@ -124,6 +124,7 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         **{name: integer_schema(*bounds) for name, bounds in PULL_NUMBERS.items()},
         partitions=described(_array(PARTITION), "Default: all."),
         request_id=described(TEXT, "A random id. Repeating it returns the same leases."),
+        selector=described(TEXT, "Only records of which this SQL-92 condition is true."),
         encoding=ENCODING,
     ),
     "PullResponse": _response(

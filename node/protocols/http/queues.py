@@ -142,7 +142,7 @@ def _draining() -> RequestRefused:
 
 def _pull_request(exchange: Exchange) -> pb.PullRequest:
     path = exchange.request.match_info
-    known = (*PULL_NUMBERS, "partitions", "request_id", "encoding")
+    known = (*PULL_NUMBERS, "partitions", "request_id", "selector", "encoding")
     body = json_input.as_object(exchange.body, "", known)
     request = pb.PullRequest(
         topic=json_input.as_text(path["topic"], "topic"),
@@ -156,8 +156,8 @@ def _pull_request(exchange: Exchange) -> pb.PullRequest:
             continue
         if name in PULL_NUMBERS:
             setattr(request, name, json_input.as_integer(value, name, *PULL_NUMBERS[name]))
-        elif name == "request_id":
-            request.request_id = json_input.as_text(value, name)
+        elif name in ("request_id", "selector"):
+            setattr(request, name, json_input.as_text(value, name))
         elif name == "partitions":
             items = json_input.as_array(value, name, 0, LIST_ITEMS_MAX)
             request.partitions.extend(json_input.as_integer(i, name, 0, UINT32_MAX) for i in items)

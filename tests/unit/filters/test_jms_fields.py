@@ -143,3 +143,18 @@ def test_a_subscription_wants_what_matches_both_its_filter_and_its_selector() ->
     assert wants("", "") is None
     assert all([wants("key == 'g'", ""), wants("", "long = 4"), wants("key == 'g'", "long = 4")])
     assert not any([wants("key == 'h'", "long = 4"), wants("key == 'g'", "long = 5")])
+
+
+@pytest.mark.parametrize(
+    ("header", "sequence"),
+    [
+        (pb.Header(value=b"-1"), -1),
+        (pb.Header(value=b"\x80" + bytes(7), type=pb.HEADER_TYPE_INT64), -(2**31)),
+        (pb.Header(value=b"last"), 0),
+    ],
+)
+def test_other_protocols_set_the_group_sequence_by_header(header: pb.Header, sequence: int) -> None:
+    header.name = "JMSXGroupSeq"
+    record = pb.Record(headers=[header])
+    assert selector_lookup(record)("JMSXGroupSeq") == sequence
+    assert read_fields(record) == JmsFields(group_sequence=sequence, priority=0)

@@ -50,7 +50,7 @@ func openConsumer(ctx context.Context, c *command) (any, error) {
 	consumer, err := c.client().NewConsumer(ctx, c.Topic, c.Subscription, &quorumq.ConsumerOptions{
 		Window: explicit(c.WindowRecords, 1), Lease: explicitDuration(c.LeaseMs),
 		MaxProcessing: duration(c.MaxProcessingMs), SessionTimeout: duration(c.SessionTimeoutMs),
-		Priority: c.Priority, Name: c.Name, MaxMessageBytes: c.MaxMessageBytes,
+		Priority: c.Priority, Name: c.Name, Selector: c.Selector, MaxMessageBytes: c.MaxMessageBytes,
 		OnAssigned: announce("assigned"), OnRevoked: announce("revoked"),
 	})
 	if err == nil {

@@ -72,6 +72,7 @@ type command struct {
 	MaxProcessingMs  float64  `json:"max_processing_ms"`
 	SessionTimeoutMs float64  `json:"session_timeout_ms"`
 	Priority         int
+	Selector         string
 	Concurrency      int
 	Failure          *string
 	Action, Reason   string

@@ -42,9 +42,10 @@ class MemoryBroker:
     `describe_transaction` and `abort_transaction`.
 
     It refuses all else with FeatureNotEnabled, including compaction and adding partitions. Of the
-    settings of a queue these are `filter`, which only the package of the nodes can evaluate,
-    `tenant_header`, `single_active_consumer`, `leased_records_max`, `dead_letter_expired`,
-    `idle_expiry_ms`, `accept_late_acks`, `count_every_delivery` and `lease_total_ms_max`.
+    settings of a queue these are `filter` and `selector`, which only the package of the nodes can
+    evaluate, `message_groups`, `tenant_header`, `single_active_consumer`, `leased_records_max`,
+    `dead_letter_expired`, `idle_expiry_ms`, `accept_late_acks`, `count_every_delivery` and
+    `lease_total_ms_max`. It refuses the selector of a consumer or a pull too.
 
     It forgets everything when it is closed. Make it where the event loop runs."""
 

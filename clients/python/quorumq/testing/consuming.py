@@ -9,7 +9,7 @@ from quorumq import methods
 from quorumq.testing.catalog import Answer
 from quorumq.testing.in_process import InProcessCall
 from quorumq.testing.receipts import add_receipts, without_receipts
-from quorumq.testing.refusing import check_numbers
+from quorumq.testing.refusing import check_numbers, refuse_selector
 from quorumq.testing.subscription import MemorySession
 from quorumq.testing.subscriptions import MemorySubscriptions
 from quorumq.testing.tables import BrokerRefusal, MemoryClock
@@ -38,6 +38,7 @@ class MemoryConsuming:
     async def _pull(self, request: Any, _call: object) -> pb.PullResponse:
         """A repeat finds what the first try was given."""
         check_numbers(request)
+        refuse_selector(request.selector)
         is_expired = request.HasField("lease_ms") and not request.lease_ms
         if request.key_runs or request.restart_leases or is_expired:
             message = "the broker in memory serves no key_runs, restart_leases or lease_ms of 0"

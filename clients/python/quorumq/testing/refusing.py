@@ -79,8 +79,15 @@ def check_subscription(request: admin_pb2.CreateSubscriptionRequest) -> None:
         raise BrokerRefusal("BAD_CONFIG", "dead_letter_topic: is the subscription's own topic")
 
 
+def refuse_selector(selector: str) -> None:
+    """Only the package of the nodes can evaluate a selector."""
+    if selector:
+        raise BrokerRefusal("FEATURE_NOT_ENABLED", "the broker in memory serves no selector")
+
+
 def check_session(opening: messaging_pb2.OpenSession) -> None:
     check_numbers(opening)
+    refuse_selector(opening.selector)
     if len(opening.consumer_name.encode()) > _CONSUMER_NAME_BYTES_MAX:
         message = f"consumer_name: is longer than {_CONSUMER_NAME_BYTES_MAX} bytes"
         raise BrokerRefusal("BAD_REQUEST", message)

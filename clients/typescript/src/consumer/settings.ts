@@ -16,6 +16,8 @@ export interface ConsumerOptions extends CallOptions {
   priority?: number;
   /** A label for session listings. */
   name?: string;
+  /** An SQL-92 condition on headers, such as `region = 'eu'`. Other records of a queue stay for other consumers. */
+  selector?: string;
   /** Larger records are reported as `RECORD_TOO_LARGE`. The default is 4 MiB. */
   maxMessageBytes?: number;
   /** Is called when a stream consumer gets a partition, before any of its records. */
@@ -38,6 +40,7 @@ export function consumerSettings(options: ConsumerOptions) {
     sessionTimeoutMs: integer("sessionTimeoutMs", options.sessionTimeoutMs ?? 30_000, 5000, 3_600_000),
     priority: integer("priority", options.priority ?? 0, 0, 9),
     name: text("name", options.name ?? "", 0, 200),
+    selector: text("selector", options.selector ?? "", 0, 8192),
     maxMessageBytes: maxMessageBytes(options.maxMessageBytes),
     onAssigned,
     onRevoked,

@@ -63,6 +63,7 @@ export class Subscriber implements LedgerHost {
       topic: route.name,
       subscription,
       consumerName: settings.name,
+      selector: settings.selector,
       priority: settings.priority,
       sessionTimeoutMs: BigInt(settings.sessionTimeoutMs),
       windowRecords: this.#window,

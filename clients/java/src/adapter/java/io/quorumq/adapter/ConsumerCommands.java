@@ -46,6 +46,7 @@ final class ConsumerCommands {
     command.option("session_timeout_ms", Command::duration, builder::sessionTimeout);
     command.option("priority", Command::integer, builder::priority);
     command.option("name", Command::string, builder::name);
+    command.option("selector", Command::string, builder::selector);
     command.option("max_message_bytes", Command::integer, builder::maxMessageBytes);
     builder.onAssigned(partition -> emit("assigned", command, "partition", partition));
     builder.onRevoked(partition -> emit("revoked", command, "partition", partition));

@@ -177,6 +177,15 @@ public final class RecordConsumer implements AutoCloseable {
       return this;
     }
 
+    /**
+     * Sets an SQL-92 condition on headers, such as {@code region = 'eu'}. The consumer of a queue
+     * receives only the records that match it, and the others stay for other consumers.
+     */
+    public Builder selector(String selector) {
+      opening.setSelector(Arguments.text("selector", selector, 0, 8192));
+      return this;
+    }
+
     /** Sets the priority among the consumers of a queue, from 0 (the default) to 9. */
     public Builder priority(int priority) {
       opening.setPriority(Arguments.within("priority", priority, 0, 9));
