@@ -82,7 +82,9 @@ class AdminTopics:
         return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
 
     async def _ensure_version(self, config: pb.TopicConfig) -> None:
-        """Older nodes would ignore compaction. Raises RequestRefused."""
+        """Older nodes would ignore these settings. Raises RequestRefused."""
+        if config.retention_keeps_backlog:
+            await self._router.ensure_cluster_version(features.KEPT_BACKLOG)
         if config.compaction:
             await self._router.ensure_cluster_version(features.COMPACTION)
 

@@ -147,6 +147,22 @@ class ExchangePublisher:
             raise denied(f"cannot publish to the internal exchange '{exchange}'")
         return route
 
+    def may_send(self, resource: str) -> bool:
+        """Replaces `route` for a caller that has a route to one topic or queue. If it returns
+        False, `admit` has to decide."""
+        if not self._is_current() or self._ticket.revocation is not None:
+            return False
+        return self._context.authorizer is None or self._context.has(_sending_right(resource))
+
+    async def admit(self, resource: str) -> None:
+        """Raises RequestRefused unless the caller may send to the topic or queue."""
+        if self._ticket.revocation is not None:
+            raise RequestRefused.from_error(self._ticket.revocation.error)
+        with AS_REFUSALS:
+            needed = (_sending_right(resource),)
+            await self._admission.authorize(self._ticket, None, lambda *_: needed)
+            self._ticket.permissions.clear()
+
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
         """Passes one result for each message to `done`, in a later turn of the event loop.
 
@@ -250,8 +266,7 @@ class ExchangePublisher:
                 with suppress(RequestRefused):  # No queue can have this name.
                     key = resource_of(self._namespace, name)
                     queue = self._router.queue(key)
-                    resource = queue.resource if queue else key
-                    yield Permission(Action.PRODUCE, resource, is_for_sending=True)
+                    yield _sending_right(queue.resource if queue else key)
 
     def _reply_denial(self, data: bytes) -> RequestRefused | None:
         if not may_name_reply(data):
@@ -264,3 +279,7 @@ class ExchangePublisher:
             self._admission.record_denial(self._ticket.operation, self._context, refused)
             return refused
         return None
+
+
+def _sending_right(resource: str) -> Permission:
+    return Permission(Action.PRODUCE, resource, is_for_sending=True)

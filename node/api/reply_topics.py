@@ -15,6 +15,7 @@ from itertools import islice
 from google.protobuf.message import DecodeError
 
 from node.api.context import RequestContext
+from node.api.destination_directory import TOPIC_SUFFIX
 from node.api.records import WireProtocol
 from node.api.rules import denied
 from node.auth.permissions import Action, Permission
@@ -31,6 +32,8 @@ from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
 from quorumq.v1.records_pb2 import Header
 
 _REPLY_TO = b"reply-to"
+_JMS_REPLY_TO = b"JMSReplyTo"  # See node/filters/jms_fields.py.
+_JMS_MEMBERS_MAX = 100
 _AMQP, _KAFKA, _SQS = (WireProtocol[name].value for name in ("AMQP", "KAFKA", "SQS"))
 # These are bits of the first byte of AMQP's property flags. Each property before `reply_to` is
 # listed with the size of its length prefix and its fixed size.
@@ -49,7 +52,7 @@ def reply_topic_rule(
     # An AMQP or SQS responder resolves the address in the namespace of the request's queue.
     target = namespace_of(context.qualify(received.request.topic)) or context.namespace
     for namespace in dict.fromkeys((context.namespace, target)):
-        for address in addresses:
+        for address in _with_jms_members(addresses):
             for resource in _resources(catalog, namespace, address):
                 if not (
                     context.has(Permission(Action.CONSUME, resource, via_subscription=True))
@@ -62,13 +65,24 @@ def reply_topic_rule(
 
 def may_name_reply(record: bytes) -> bool:
     """Returns False if `reply_topic_rule` need not see a serialized record."""
-    if _REPLY_TO in record:
+    if _REPLY_TO in record or _JMS_REPLY_TO in record:
         return True
     try:
         columns = RecordColumns.FromString(record)
     except DecodeError:
         return True
     return any(any(_hidden_addresses(data)) for data in columns.protocol_data)
+
+
+def _with_jms_members(addresses: list[str]) -> Iterator[str]:
+    """Adds the names that an ActiveMQ responder reads in an address, which may be a list."""
+    for address in addresses:
+        yield address
+        if "," in address or "://" in address or address != address.strip():
+            for member in address.split(",", _JMS_MEMBERS_MAX):
+                name = member.strip().removeprefix("queue://").removeprefix("topic://").strip()
+                yield name
+                yield name + TOPIC_SUFFIX
 
 
 def _resources(catalog: TopicCatalog, namespace: str, address: str) -> Iterator[str]:
@@ -112,6 +126,9 @@ def _reply_addresses(batch: bytes) -> list[str]:
     if _REPLY_TO in batch:
         headers = (parse(Header, one) for one in dict.fromkeys(columns.headers) if _REPLY_TO in one)
         values += (one.value for one in headers if one.name == "reply-to")
+    if _JMS_REPLY_TO in batch:
+        named = (one for one in dict.fromkeys(columns.headers) if _JMS_REPLY_TO in one)
+        values += (h.value for one in named if (h := parse(Header, one)).name == "JMSReplyTo")
     return [value.decode(errors="replace") for value in dict.fromkeys(values)]
 
 

@@ -33,6 +33,9 @@ class Authorizer:
         topic = permission.topic
         if topic is not None and server_named.has_owner(topic):
             return self._allows_owned(principal, permission, topic)
+        is_reply = permission.action is Action.PRODUCE and server_named.is_temporary(topic or "")
+        if is_reply and self.is_user_of(principal, namespace_of(topic or "")):
+            return True
         name = permission.transactional_id
         for index in self._indexes_of(principal):
             for rule in index.matching(topic) if name is None else index.matching_id(name):

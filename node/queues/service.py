@@ -74,7 +74,17 @@ class NamedQueues:
             return ReplicatedQueue(row, self._replicated)
         return await self._owned(key, owner, call)  # The miss has updated this node's catalog.
 
-    def open_mailbox(self, owner: QueueOwner) -> QueueHandle:
+    async def hold(
+        self, key: str, name: str, config: pb.QueueConfig, owner: QueueOwner, call: Call
+    ) -> ExclusiveQueue | None:
+        """Returns the owner's queue, which it creates if necessary, or None after a lost race."""
+        deadline = Deadline.of(call)
+        queue = await self.transient.lookup(key, owner, deadline)
+        if queue is None:
+            queue = await self.transient.create(key, name, config, owner, deadline)
+        return None if queue is None else self._exclusive(queue.target, queue)
+
+    def open_mailbox(self, owner: QueueOwner) -> ExclusiveQueue:
         mailbox = self.transient.open_mailbox(owner)
         return self._exclusive(mailbox.target, mailbox)
 

@@ -26,6 +26,8 @@ class QueueSpec:
     # By default the topic has the queue's name, and the subscription is called `queue`.
     topic: str = ""
     subscription: str = ""
+    # This full name is used instead if that topic keeps a backlog, as those of ActiveMQ clients do.
+    spare_topic: str = ""
     # Where a new subscription begins in an existing topic. The default is its end.
     start: StartPosition = field(default_factory=StartPosition)
     # This replaces the policy of an existing queue.

@@ -37,6 +37,8 @@ class MaintenanceSettings(Protocol):
     @property
     def retention_consumed(self) -> bool: ...
     @property
+    def retention_keeps_backlog(self) -> bool: ...
+    @property
     def machine(self) -> Settings: ...
 
 
@@ -138,11 +140,13 @@ class LeaderMaintenance:
 
     def _trim(self, local: LocalReplica, settings: MaintenanceSettings) -> None:
         is_consumed_known = settings.retention_consumed and not local.is_moving_back
+        queues = local.store.machine.queues if settings.retention_keeps_backlog else ()
         try:
             trim = local.store.due_trim(
                 retention_ms=settings.retention_ms,
                 retention_bytes=settings.retention_bytes,
                 consumed_by=self._consumed_by(local) if is_consumed_known else (),
+                kept_for=list(filterfalse(self._is_deleted, (q.subscription_id for q in queues))),
             )
         except CorruptRow as error:
             self._damaged(local, error)

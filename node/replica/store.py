@@ -388,17 +388,30 @@ class PartitionStore:
         self._stamped_wall_ms, self.is_correcting = command.stamp.wall_time_ms, True
 
     def due_trim(
-        self, *, retention_ms: int, retention_bytes: int, consumed_by: Sequence[str] = ()
+        self,
+        *,
+        retention_ms: int,
+        retention_bytes: int,
+        consumed_by: Sequence[str] = (),
+        kept_for: Sequence[str] = (),
     ) -> Trim | None:
         """Returns the trim that is due; `DueTrims.next` explains the arguments. It reads a bounded
-        part of the index. Raises CorruptRow."""
+        part of the index. Raises CorruptRow.
+
+        The age limit ends at the first record that a subscription in `kept_for` still needs.
+        """
+        cutoff_ms = self.confirmed_ms() - retention_ms if retention_ms > 0 else None
+        if cutoff_ms is not None and kept_for:
+            needed = max(self.machine.first_offset, min(map(self.machine.done_below, kept_for)))
+            if needed < self.machine.next_offset and (batch := self._locate_batch(needed)):
+                cutoff_ms = min(cutoff_ms, batch.append_time_ms)
         if retention_bytes and self.machine.compacted and self.stored_bytes() <= retention_bytes:
             retention_bytes = 0  # the total is more accurate than the sizes of single batches
         return self._due_trims.next(
             self.machine,
             self.stamp(),
             self._locate_batch,
-            cutoff_ms=self.confirmed_ms() - retention_ms if retention_ms > 0 else None,
+            cutoff_ms=cutoff_ms,
             retention_bytes=retention_bytes,
             consumed_by=consumed_by,
         )

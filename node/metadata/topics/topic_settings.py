@@ -33,6 +33,7 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "dedup_window_ms": (1_000, 604_800_000, True),
     "producer_expiry_ms": (3_600_000, _YEAR_MS, False),
     "retention_consumed": (0, 1, False),
+    "retention_keeps_backlog": (0, 1, False),
     "feature_level": (1, 1, False),  # The maximum is the level that all nodes support.
     "compaction": (0, 1, False),
     "compaction_lag_ms": (0, 2**53 - 1, False),
@@ -66,6 +67,7 @@ class TopicSettings:
     retention_bytes: int
     retention_ms: int
     retention_consumed: bool
+    retention_keeps_backlog: bool
     compaction: bool
     compaction_lag_ms: int
     tombstone_retention_ms: int
@@ -139,6 +141,7 @@ def parse(settings: bytes, version: int) -> TopicSettings:
         retention_bytes=config.retention_bytes,
         retention_ms=config.retention_ms,
         retention_consumed=config.retention_consumed,
+        retention_keeps_backlog=config.retention_keeps_backlog,
         compaction=config.compaction,
         compaction_lag_ms=config.compaction_lag_ms,
         tombstone_retention_ms=config.tombstone_retention_ms,

@@ -17,7 +17,7 @@ from node.metadata.partition_router import full_name
 from node.metadata.topics import commands as t
 from node.metadata.topics import subscription_settings as settings
 from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.metadata.topics.topic_settings import feature_level_of, violations
+from node.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
 from node.queues.spec import QueueChange, QueueSpec
 from node.rpc.call import Call, Deadline
@@ -32,6 +32,7 @@ RECORD_BYTES_MAX = (2 << 20) + (64 << 10)
 BATCH_BYTES_MAX = 4 << 20
 
 _QUEUES_PER_TURN = 200
+_SPARE_SUBSCRIPTION = "messages"
 _NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
 
 
@@ -158,6 +159,10 @@ class QueueDeclarations:
             raise RequestRefused("ALREADY_EXISTS", f"the object {key} is not a valid queue")
         topic_name, subscription = full_name(spec.topic or key), spec.subscription or SUBSCRIPTION
         topic = self._catalog.topic_by_name(topic_name)
+        if topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
+            # A subscription called `queue` would be a second queue, with the spare topic's name.
+            topic_name, subscription = spec.spare_topic, _SPARE_SUBSCRIPTION
+            topic = self._catalog.topic_by_name(topic_name)
         row = self._catalog.subscription_by_name(topic.number, subscription) if topic else None
         if row is not None and row.kind is not SubscriptionKind.QUEUE:
             text = f"subscription {subscription} of {topic_name} is a stream, not a queue"

@@ -43,6 +43,13 @@ export const TOPIC_FIELDS = [
     help: "Records are deleted once every subscription has finished them.",
   },
   {
+    name: "retention_keeps_backlog",
+    label: "Keep backlogs",
+    type: "switch",
+    help: "The retention time spares records that a queue subscription has not finished.",
+    advanced: true,
+  },
+  {
     name: "compaction",
     label: "Compact by key",
     type: "switch",

@@ -1,0 +1,173 @@
+"""Finds what stands behind the names of ActiveMQ's destinations, in this node's catalog."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+
+from node.metadata.catalog import TopicCatalog
+from node.metadata.objects.model import QUEUE_KIND
+from node.metadata.topics.model import Topic, namespace_of
+from node.metadata.topics.names import escape, unescape
+from node.metadata.topics.topic_settings import settings_of
+from node.queues.replicated.directory import NamedQueue, QueueDirectory
+from node.queues.transient.directory import TransientDirectory, TransientTarget
+from node.rpc.errors import RequestRefused
+
+DEAD_LETTER_QUEUE = "ActiveMQ.DLQ"
+# If a queue and a topic have the same name, the later one is stored in a topic with its suffix.
+QUEUE_SUFFIX, TOPIC_SUFFIX = "__queue", "__topic"
+# A subscriber's queue shares its topic, so messages for it alone go to a queue with this suffix.
+DIRECT_SUFFIX = "__direct"
+DURABLE_PREFIX, VIRTUAL_PREFIX = "durable:", "Consumer."
+ATTRIBUTE = "activemq"
+
+_PATTERN_KEYS = ("/durable.3A", "/Consumer.2E")
+
+
+def is_pattern(name: str) -> bool:
+    return ("*" in name or ">" in name) and not {"*", ">"}.isdisjoint(name.split("."))
+
+
+def matches(pattern: str, name: str) -> bool:
+    """Dots separate words. `*` matches one word, and `>` the rest of the name, even if empty."""
+    wanted, words = pattern.split("."), name.split(".")
+    for place, word in enumerate(wanted):
+        if word == ">":
+            return True
+        if place == len(words) or word not in ("*", words[place]):
+            return False
+    return len(wanted) == len(words)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Subscriber:
+    """Defines a durable subscriber or the queue of a virtual topic. Its queue stores this.
+
+    With one topic, that queue is a subscription of it. Otherwise the queue stays empty, and each
+    matching topic has a member, which is named `prefix` followed by the topic.
+    """
+
+    name: str
+    topics: tuple[str, ...]  # names or patterns
+    selector: str = ""
+    is_no_local: bool = False
+    prefix: str = ""
+
+    @property
+    def has_members(self) -> bool:
+        return len(self.topics) != 1 or is_pattern(self.topics[0])
+
+    def covers(self, topic: str) -> bool:
+        return any(matches(pattern, topic) for pattern in self.topics)
+
+    def member(self, topic: str) -> Subscriber:
+        return Subscriber(name=self.prefix + topic, topics=(topic,), selector=self.selector)
+
+    def stored(self) -> bytes:
+        return json.dumps(asdict(self)).encode()
+
+
+def subscriber_of(queue: NamedQueue) -> Subscriber | None:
+    if ATTRIBUTE in queue.attributes:
+        with suppress(ValueError, TypeError, KeyError):  # A restore does not check attributes.
+            fields = json.loads(queue.attributes[ATTRIBUTE])
+            return Subscriber(**{**fields, "topics": tuple(fields["topics"])})
+    return None
+
+
+class DestinationDirectory:
+    """Takes names as clients give them. It raises RequestRefused for one that cannot be escaped."""
+
+    def __init__(
+        self, catalog: TopicCatalog, queues: QueueDirectory, transient: TransientDirectory
+    ) -> None:
+        self._catalog = catalog
+        self._queues = queues
+        self._transient = transient
+        self._with_members: dict[str, list[str]] = {}  # the keys of subscribers, by namespace
+        self._with_members_at = -1
+
+    @property
+    def generation(self) -> tuple[int, ...]:
+        """Changes with the topics and replicated queues, but not with the exclusive ones."""
+        catalog = self._catalog
+        return catalog.numbers.next_topic, catalog.topic_count, catalog.subscription_changes
+
+    def queue(self, namespace: str, name: str) -> NamedQueue | None:
+        return self._queues.get(f"{namespace}/{escape(name)}")
+
+    def exclusive(self, namespace: str, name: str) -> TransientTarget | None:
+        return self._transient.get(f"{namespace}/{escape(name)}")
+
+    def topic(self, namespace: str, name: str) -> Topic | None:
+        find = self._catalog.topic_by_name
+        if (topic := find(f"{namespace}/{escape(name + TOPIC_SUFFIX)}")) is not None:
+            return topic
+        topic = find(f"{namespace}/{escape(name)}")
+        return None if topic is None or self._belongs_to_queue(topic) else topic
+
+    def topic_resource(self, namespace: str, name: str) -> str:
+        """Returns the full name under which a topic is stored, or would be created."""
+        if (topic := self.topic(namespace, name)) is not None:
+            return topic.name
+        plain = f"{namespace}/{escape(name)}"
+        if self._catalog.topic_by_name(plain) is None:
+            return plain
+        return f"{namespace}/{escape(name + TOPIC_SUFFIX)}"
+
+    def topics(self, namespace: str, pattern: str) -> Iterator[tuple[str, Topic]]:
+        """Yields the matching topics with their names."""
+        for topic in self._catalog.topics_in(namespace):
+            name = (unescape(topic.name.partition("/")[2]) or "").removesuffix(TOPIC_SUFFIX)
+            if name and matches(pattern, name) and self.topic(namespace, name) is topic:
+                yield name, topic
+
+    def queues(self, namespace: str, pattern: str) -> Iterator[NamedQueue]:
+        """Yields the matching queues, without those that serve another destination."""
+        for key in self._queues.keys_in(namespace):
+            name = unescape(key.partition("/")[2]) or ""
+            is_internal = name.startswith(DURABLE_PREFIX) or name.endswith(DIRECT_SUFFIX)
+            if is_internal or not matches(pattern, name) or is_pattern(name):
+                continue
+            if (queue := self._queues.get(key)) is not None:
+                yield queue
+
+    def exclusive_names(self, namespace: str) -> list[str]:
+        targets = self._transient.all()
+        return [target.name for target in targets if namespace_of(target.key) == namespace]
+
+    def members(self, namespace: str, subscriber: Subscriber) -> dict[str, NamedQueue | None]:
+        """Returns the member for each matching topic, or None if it has yet to be created."""
+        return {
+            name: self.queue(namespace, subscriber.prefix + name)
+            for pattern in subscriber.topics
+            for name, _ in self.topics(namespace, pattern)
+        }
+
+    def lacking_member(self, namespace: str, topic: str) -> Iterator[tuple[NamedQueue, Subscriber]]:
+        """Yields the subscribers that cover a topic and have no open queue on it yet."""
+        if self._with_members_at != self._catalog.subscription_changes:
+            self._find_subscribers()
+        for key in self._with_members.get(namespace, ()):
+            queue = self._queues.get(key)
+            if queue is not None and (one := subscriber_of(queue)) and one.covers(topic):
+                with suppress(RequestRefused):  # The member's name may be too long.
+                    member = self.queue(namespace, one.prefix + topic)
+                    if member is None or member.is_opening:
+                        yield queue, one
+
+    def _find_subscribers(self) -> None:
+        self._with_members, self._with_members_at = {}, self._catalog.subscription_changes
+        for row in self._catalog.objects_of(QUEUE_KIND):
+            is_candidate = any(prefix in row.name for prefix in _PATTERN_KEYS)
+            queue = self._queues.get(row.name) if is_candidate else None
+            if queue is not None and queue.owns_topic and ATTRIBUTE in queue.attributes:
+                self._with_members.setdefault(namespace_of(row.name), []).append(row.name)
+
+    def _belongs_to_queue(self, topic: Topic) -> bool:
+        if settings_of(topic).retention_keeps_backlog:
+            return False
+        return any(queue.owns_topic for queue in self._queues.of_topic(topic.name))

@@ -1,0 +1,413 @@
+"""Defines the calls that create the queues and topics of ActiveMQ clients on first use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from cluster import features
+from node.admin.topics import AdminTopics
+from node.api.admission import AS_REFUSALS, Admission
+from node.api.changes import admitted_change
+from node.api.context import RequestContext
+from node.api.destination_directory import (
+    ATTRIBUTE,
+    DEAD_LETTER_QUEUE,
+    DURABLE_PREFIX,
+    QUEUE_SUFFIX,
+    DestinationDirectory,
+    Subscriber,
+    is_pattern,
+    subscriber_of,
+)
+from node.api.rules import CREATE_TOPIC, denied
+from node.auth.permissions import Action, Permission
+from node.consume.queue.config import subscription_config_of
+from node.metadata.partition_router import PartitionRouter
+from node.metadata.routing.model import DEFAULT_EXCHANGE
+from node.metadata.topics.model import Topic
+from node.metadata.topics.names import escape
+from node.metadata.topics.subscription_settings import effective_config
+from node.metadata.topics.topic_settings import settings_of
+from node.queues.handle import QueueHandle
+from node.queues.replicated.directory import NamedQueue
+from node.queues.service import NamedQueues
+from node.queues.spec import QueueSpec
+from node.queues.transient.owner import QueueLocked, QueueOwner
+from node.queues.transient.queue import ExclusiveQueue
+from node.records.ingest import BYTES_LIMIT, PRIORITY_MAX
+from node.routing.router import Route, RoutedQueue
+from node.routing.service import RoutingCore
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from node.v1.objects_pb2 import AuditedQueue
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import Earliest, StartPosition
+from quorumq.v1.queues_pb2 import DeleteQueueRequest, QueueConfig
+
+__all__ = ["DestinationApi", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
+
+T = TypeVar("T")
+
+# A subscriber that is not durable may fall this far behind.
+TOPIC_RETENTION_MS = 3_600_000
+_ATTEMPTS_MAX = 5  # if other callers create or delete the destination meanwhile
+_STORAGE = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_count=20_000)
+# As in ActiveMQ, messages that are not persistent are dropped instead of being dead-lettered.
+_DEAD_LETTER_SELECTOR = (
+    f"JMSDeliveryMode = 'PERSISTENT' OR JMSDestination = 'queue://{DEAD_LETTER_QUEUE}'"
+)
+
+
+class SendTarget(NamedTuple):
+    """Says how the messages of one destination are stored, until the catalog changes."""
+
+    route: Route
+    resource: str  # as ACL entries name it
+    is_replicated: bool
+    takes_dedup_ids: bool
+
+
+def dead_letters(queue: NamedQueue) -> bool:
+    """Returns whether the queue keeps the messages that are rejected."""
+    config = queue.subscription_config
+    has_exchange = effective_config(config).HasField("dead_letter_exchange")
+    return has_exchange or bool(config.dead_letter_topic)
+
+
+class DestinationApi:
+    """Takes names as clients give them, in the caller's namespace. It raises RequestRefused.
+
+    Creating a queue needs `admin` on it, a topic `create`, and a subscriber's queue `consume` on
+    its topic. Finding a destination needs no right, because each use of it is checked.
+    """
+
+    def __init__(
+        self,
+        queues: NamedQueues,
+        routing: RoutingCore,
+        router: PartitionRouter,
+        topics: AdminTopics,
+        admission: Admission,
+        on_change: Callable[[Callable[[object], None]], None],
+    ) -> None:
+        self.directory = DestinationDirectory(
+            router.catalog, queues.declarations.directory, queues.transient.directory
+        )
+        self._queues = queues
+        self._routing = routing
+        self._router = router
+        self._catalog = router.catalog
+        self._admission = admission
+        self._create_topic = admission.change("CreateTopic", topics.create_topic, CREATE_TOPIC)
+        self._watchers: dict[Callable[[], None], None] = {}
+        self._is_change_due = False
+        on_change(self._changed)
+
+    @property
+    def version(self) -> int:
+        """Rises with every change of the catalog."""
+        return self._catalog.version
+
+    def watch(self, listener: Callable[[], None]) -> Callable[[], None]:
+        """Calls the listener soon after the catalog has changed. Returns the way to stop that."""
+        self._watchers[listener] = None
+        return partial(self._watchers.pop, listener, None)
+
+    async def catch_up(self, context: RequestContext, *, is_thorough: bool = False) -> None:
+        """Waits for the destinations that clients of ActiveMQ have been told exist. With
+        `is_thorough` it asks the controller, so that those of all protocols are known."""
+        with AS_REFUSALS:
+            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
+            await self._routing.barrier.catch_up(Deadline.of(context))
+            if is_thorough:
+                await self._routing.topology.refresh(Deadline.of(context))
+
+    def handle(self, queue: NamedQueue) -> QueueHandle:
+        if (handle := self._queues.known(queue.key)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {queue.name} was deleted")
+        return handle
+
+    def may_consume(self, topic: str, subscription: str | None, context: RequestContext) -> bool:
+        return self._allows(context, Permission(Action.CONSUME, topic, subscription))
+
+    # --- sending ---------------------------------------------------------------------------------
+
+    def queue_target(self, namespace: str, name: str) -> SendTarget | None:
+        """Returns None unless a replicated or exclusive queue of this name is ready."""
+        if (queue := self.directory.queue(namespace, name)) is not None:
+            topic = self._catalog.topic_by_id(queue.topic_id)
+            is_ready = not queue.is_opening and not self._lacks_dead_letter_queue(namespace, queue)
+            return self._topic_target(namespace, topic) if topic and is_ready else None
+        if (target := self.directory.exclusive(namespace, name)) is None:
+            return None
+        route = self._route(namespace, RoutedQueue(name, target.key, target=target))
+        return SendTarget(route, target.key, is_replicated=False, takes_dedup_ids=False)
+
+    def topic_target(self, namespace: str, name: str, *, is_open: bool) -> SendTarget | None:
+        """Returns None if `open_topic` has work left, unless it has just been called."""
+        topic = self.directory.topic(namespace, name)
+        if topic is None or not (is_open or not any(self.directory.lacking_member(namespace, name))):
+            return None
+        return self._topic_target(namespace, topic)
+
+    # --- replicated destinations -----------------------------------------------------------------
+
+    async def find_queue(self, name: str, context: RequestContext) -> NamedQueue | None:
+        await self.catch_up(context)
+        with AS_REFUSALS:
+            key = _key(name, context)
+            queue = await self._queues.declarations.find(key, context, fresh=False)
+            if queue is not None and self._lacks_dead_letter_queue(context.namespace, queue):
+                await self.open_dead_letter_queue(context)
+            return queue
+
+    async def open_queue(self, name: str, context: RequestContext) -> NamedQueue:
+        if (queue := await self.find_queue(name, context)) is not None:
+            return queue
+        key = _key(name, context)
+        spec = QueueSpec(
+            subscription_config=_subscription_config(name, has_groups=True),
+            topic_config=_STORAGE,
+            spare_topic=_key(name + QUEUE_SUFFIX, context),
+        )
+        declare = partial(self._declare, name, spec, context)
+        return await self._change("DeclareQueue", key, [Permission(Action.ADMIN, key)], context, declare)
+
+    async def open_dead_letter_queue(self, context: RequestContext) -> None:
+        """Needs no right, as the broker uses this queue on its own account."""
+        queue = self.directory.queue(context.namespace, DEAD_LETTER_QUEUE)
+        if queue is None or queue.is_opening:
+            spec = QueueSpec(
+                subscription_config=_subscription_config(DEAD_LETTER_QUEUE, has_groups=True),
+                topic_config=_STORAGE,
+                spare_topic=_key(DEAD_LETTER_QUEUE + QUEUE_SUFFIX, context),
+            )
+            with AS_REFUSALS:
+                await self._declare(DEAD_LETTER_QUEUE, spec, context)
+
+    async def open_topic(self, name: str, context: RequestContext) -> Topic:
+        """Also gives the topic a queue for each subscriber whose patterns match it."""
+        topic = await self._topic(name, context)
+        for queue, subscriber in list(self.directory.lacking_member(context.namespace, name)):
+            try:
+                await self._add_member(queue, subscriber, name, context)
+            except RequestRefused as refused:
+                if refused.reason != "QUOTA":  # The subscriber is told when it connects.
+                    raise
+        return topic
+
+    async def open_subscriber(self, subscriber: Subscriber, context: RequestContext) -> NamedQueue:
+        """Returns the subscriber's queue, and adds missing members. An existing queue is kept."""
+        if (queue := await self.find_queue(subscriber.name, context)) is None:
+            start, topic = StartPosition(), ""
+            for name in subscriber.topics:
+                if not is_pattern(name):
+                    topic = (await self.open_topic(name, context)).name
+            spec = _subscriber_spec(subscriber, "" if subscriber.has_members else topic, start)
+            queue = await self._change(
+                "DeclareQueue",
+                _key(subscriber.name, context),
+                self._subscriber_rights(subscriber, context),
+                context,
+                partial(self._declare, subscriber.name, spec, context),
+            )
+        if (stored := subscriber_of(queue)) is not None and stored.has_members:
+            for name, member in self.directory.members(context.namespace, stored).items():
+                if member is None or member.is_opening:
+                    await self._add_member(queue, stored, name, context)
+        return queue
+
+    async def delete_subscriber(self, subscriber: Subscriber, context: RequestContext) -> None:
+        """Fails with OPERATION_CONFLICT if one of its queues has a consumer."""
+
+        async def delete(name: str) -> None:
+            request = DeleteQueueRequest(name=name, if_unused=True)
+            key = _key(name, context)
+            await self._queues.delete(key, request, context, owner=None, check=lambda _: None)
+
+        async def delete_members() -> None:
+            if subscriber.has_members:
+                for member in self.directory.members(context.namespace, subscriber).values():
+                    if member is not None:
+                        await delete(member.name)
+
+        async def run() -> None:
+            # In this order a failure leaves no member behind, nor does a concurrent sender.
+            await delete_members()
+            await delete(subscriber.name)
+            await delete_members()
+
+        needed = self._subscriber_rights(subscriber, context)
+        await self._change("DeleteQueue", _key(subscriber.name, context), needed, context, run)
+
+    # --- what belongs to a connection ------------------------------------------------------------
+
+    async def hold(
+        self, name: str, owner: QueueOwner, context: RequestContext, *, takes_messages: bool
+    ) -> ExclusiveQueue:
+        """Creates an exclusive queue for any user of the namespace. Raises QueueLocked.
+
+        Without `takes_messages` it only reserves the name, and does not wait for other nodes.
+        """
+        with AS_REFUSALS, await self._admission.admit("DeclareExclusiveQueue", context):
+            authorizer, key = context.authorizer, _key(name, context)
+            if authorizer and not authorizer.is_user_of(context.principal, context.namespace):
+                who = context.principal.name
+                raise denied(f"{who} has no right in the namespace {context.namespace}")
+            config = QueueConfig(priority_max=PRIORITY_MAX)
+            for _ in range(_ATTEMPTS_MAX):
+                if (queue := await self._queues.hold(key, name, config, owner, context)) is not None:
+                    queue.resource = ""  # No ACL entry can name it in advance.
+                    if takes_messages:
+                        await self._routing.barrier.spread()
+                    return queue
+            raise QueueLocked(name)
+
+    def open_mailbox(self, owner: QueueOwner) -> ExclusiveQueue:
+        """Returns a queue without a name, which ends with its consumer."""
+        return self._queues.open_mailbox(owner)
+
+    def put(self, mailbox: ExclusiveQueue, record: bytes) -> None:
+        """Adds a serialized record to a mailbox of this node, unless that is full."""
+        self._queues.transient.submit(mailbox.target, record, lambda _refused: None)
+
+    # --- internals -------------------------------------------------------------------------------
+
+    def _changed(self, _changes: object) -> None:
+        if self._watchers and not self._is_change_due:
+            self._is_change_due = True
+            asyncio.get_running_loop().call_soon(self._notify)
+
+    def _notify(self) -> None:
+        self._is_change_due = False
+        for listener in list(self._watchers):
+            if listener in self._watchers:
+                listener()
+
+    def _allows(self, context: RequestContext, permission: Permission) -> bool:
+        """Unlike `context.has`, this holds before a call has admitted the context."""
+        admission = self._admission
+        return not admission.is_enabled or admission.authorizer.allows(context.principal, permission)
+
+    def _route(self, namespace: str, queue: RoutedQueue) -> Route:
+        exchange = self._catalog.exchange(namespace, DEFAULT_EXCHANGE)
+        assert exchange is not None, "every namespace has it"
+        return Route(exchange, [queue])
+
+    def _topic_target(self, namespace: str, topic: Topic) -> SendTarget:
+        route = self._route(namespace, RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id))
+        takes_ids = settings_of(topic).machine.dedup_window_count > 0
+        return SendTarget(route, topic.name, is_replicated=True, takes_dedup_ids=takes_ids)
+
+    def _lacks_dead_letter_queue(self, namespace: str, queue: NamedQueue) -> bool:
+        is_ours = queue.subscription_config.policy.dead_letter_routing_key == DEAD_LETTER_QUEUE
+        return is_ours and self.directory.queue(namespace, DEAD_LETTER_QUEUE) is None
+
+    async def _change(
+        self,
+        operation: str,
+        key: str,
+        needed: Iterable[Permission],
+        context: RequestContext,
+        run: Callable[[], Awaitable[T]],
+    ) -> T:
+        audited = AuditedQueue(name=key)
+        return await admitted_change(
+            self._admission, operation, context, audited=audited, needs=lambda: needed, run=run
+        )
+
+    async def _declare(self, name: str, spec: QueueSpec, context: RequestContext) -> NamedQueue:
+        """Returns the queue of this name, even if another caller has chosen its settings."""
+        if name != DEAD_LETTER_QUEUE:
+            await self.open_dead_letter_queue(context)
+        key, declarations = _key(name, context), self._queues.declarations
+        for _ in range(_ATTEMPTS_MAX):
+            queue = await declarations.declare(key, name, spec, context)
+            if queue := queue or await declarations.find(key, context, fresh=True):
+                await self._routing.barrier.spread()
+                return queue
+        raise QueueLocked(name)
+
+    async def _topic(self, name: str, context: RequestContext) -> Topic:
+        await self.catch_up(context)
+        if (topic := self.directory.topic(context.namespace, name)) is not None:
+            return topic
+        config = pb.TopicConfig(retention_ms=TOPIC_RETENTION_MS, retention_keeps_backlog=True)
+        config.MergeFrom(_STORAGE)
+        await self.catch_up(context, is_thorough=True)
+        for _ in range(_ATTEMPTS_MAX):
+            if (topic := self.directory.topic(context.namespace, name)) is not None:
+                return topic
+            resource = self.directory.topic_resource(context.namespace, name)
+            try:
+                await self._create_topic(pb.CreateTopicRequest(name=resource, config=config), context)
+            except RequestRefused as refused:
+                if refused.reason != "ALREADY_EXISTS":
+                    raise
+        raise RequestRefused("OPERATION_CONFLICT", f"topic {name} cannot be created")
+
+    async def _add_member(
+        self, queue: NamedQueue, subscriber: Subscriber, name: str, context: RequestContext
+    ) -> None:
+        """Needs no right, because the subscriber's creator had one for all matching topics."""
+        topic = self.directory.topic(context.namespace, name)
+        own = self._catalog.topic_by_id(queue.topic_id)
+        if topic is None or own is None:
+            return
+        start = StartPosition(time_ms=queue.created_at_ms)
+        if topic.number > own.number and not topic.restored_by:
+            start = StartPosition(earliest=Earliest())
+        member = subscriber.member(name)
+        with AS_REFUSALS:
+            await self._declare(member.name, _subscriber_spec(member, topic.name, start), context)
+
+    def _subscriber_rights(
+        self, subscriber: Subscriber, context: RequestContext
+    ) -> list[Permission]:
+        needed = []
+        for name in subscriber.topics:
+            if is_pattern(name):
+                resource = f"{context.namespace}/{_literal_start(name)}*"
+            else:
+                resource = self.directory.topic_resource(context.namespace, name)
+            subscription = None if subscriber.has_members else escape(subscriber.name)
+            needed.append(Permission(Action.CONSUME, resource, subscription))
+        return needed
+
+
+def _key(name: str, context: RequestContext) -> str:
+    return f"{context.namespace}/{escape(name)}"
+
+
+def _literal_start(pattern: str) -> str:
+    ends = [place for place in map(pattern.find, "*>") if place >= 0]
+    return pattern[: min(ends)]
+
+
+def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfig:
+    """Puts the settings into the policy, so that the plain declaration of an AMQP client fits."""
+    policy = QueueConfig(priority_max=PRIORITY_MAX)
+    if name != DEAD_LETTER_QUEUE:
+        policy.dead_letter_exchange = DEFAULT_EXCHANGE
+        policy.dead_letter_routing_key = DEAD_LETTER_QUEUE
+    config = subscription_config_of(QueueConfig(durable=True, message_groups=has_groups), policy)
+    if name == DEAD_LETTER_QUEUE:
+        config.selector = _DEAD_LETTER_SELECTOR
+    return config
+
+
+def _subscriber_spec(subscriber: Subscriber, topic: str, start: StartPosition) -> QueueSpec:
+    is_durable = subscriber.name.startswith(DURABLE_PREFIX)
+    config = _subscription_config(subscriber.name, has_groups=not is_durable)
+    if subscriber.selector:
+        config.selector = subscriber.selector
+    return QueueSpec(
+        subscription_config=config,
+        attributes={ATTRIBUTE: subscriber.stored()},
+        topic=topic,
+        subscription=escape(subscriber.name) if topic else "",
+        start=start,
+    )
