@@ -72,4 +72,5 @@ REDIS_STREAMS: Final = 13  # Entry ids, deleted entries, and consumers that neve
 
 SELECTORS: Final = 14  # A consumer or a subscription can have an SQL-92 selector.
 MESSAGE_GROUPS: Final = 14  # The records of a key stay with one consumer.
+KEPT_BACKLOG: Final = 14  # The time limit of a topic can spare the backlog of its queues.
 SCHEDULES: Final = 14  # The catalog holds schedules of recurring delivery.

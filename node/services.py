@@ -20,6 +20,7 @@ from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
 from node.api.connections import ConnectionApi
 from node.api.consuming import ConsumingApi
+from node.api.destinations import DestinationApi
 from node.api.groups import GroupApi
 from node.api.log_reading import LogReadingApi
 from node.api.log_writing import LogWritingApi
@@ -287,6 +288,9 @@ class Services:
             queues=(queues := QueueApi(self._queues, admission)),
             routing=RoutingApi(self._routing, queues, admission, usage, disk),
             consuming=ConsumingApi(admission),
+            destinations=DestinationApi(
+                self._queues, self._routing, router, admin.topics, admission, cluster.on_change
+            ),
             groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
             stream_groups=self._stream_groups,

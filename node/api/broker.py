@@ -15,6 +15,7 @@ from node.api.callers import CallerApi
 from node.api.connections import ClientActivity, ConnectionApi
 from node.api.consuming import ConsumingApi
 from node.api.context import RequestContext
+from node.api.destinations import DestinationApi
 from node.api.groups import GroupApi
 from node.api.log_reading import LogReadingApi
 from node.api.log_writing import LogWritingApi
@@ -73,6 +74,7 @@ class BrokerApi:
         queues: QueueApi,
         routing: RoutingApi,
         consuming: ConsumingApi,
+        destinations: DestinationApi,
         groups: GroupApi,
         stream_groups: GroupService,
         stream_entries: StreamEntriesApi,
@@ -97,6 +99,7 @@ class BrokerApi:
         self.queues = queues
         self.routing = routing
         self.consuming = consuming
+        self.destinations = destinations
         self.groups = groups
         self.stream_groups = StreamGroupApi(stream_groups, admission, self.admin, wall_ms)
         self.stream_entries = stream_entries

@@ -29,6 +29,7 @@ class TransientTarget:
     node_id: int
     token: bytes
     revision: int = 0  # of the catalog object
+    claimant: bytes = b""  # See QueueOwner.
 
     @property
     def storage_id(self) -> str:
@@ -99,5 +100,6 @@ class TransientDirectory:
                 node_id=definition.node_id,
                 token=definition.token,
                 revision=row.revision,
+                claimant=definition.claimant,
             )
         return target

@@ -17,12 +17,17 @@ class QueueLocked(RequestRefused):
 
 class QueueOwner:
     """Represents one connection. If the cluster takes this node for dead and deletes one of the
-    connection's queues, `on_lost` gets an explanation, and the connection should close."""
+    connection's queues, `on_lost` gets an explanation, and the connection should close.
+
+    A client that fails over keeps its `claimant`, if it has one. Its new connection then takes
+    the names of the earlier one, whose queues are lost in the same way.
+    """
 
     def __init__(
         self, on_lost: Callable[[str], None], await_removals: Callable[[], Awaitable[None]]
     ) -> None:
         self.on_lost = on_lost
+        self.claimant = b""
         self.queues: dict[InMemoryQueue, None] = {}
         self.is_closed = False
         self._await_removals = await_removals

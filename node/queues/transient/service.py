@@ -154,7 +154,8 @@ class TransientQueues:
             queue = self._held.get(target.token)
             if queue is not None and self._owners[queue] is owner:
                 return queue
-            is_held = await self._probe(target)
+            is_successor = owner is not None and b"" != owner.claimant == target.claimant
+            is_held = not is_successor and await self._probe(target)
             if is_held or (is_held is None and deadline.left_s() < _PROBE_S):
                 raise QueueLocked(target.name)
             if is_held is None:
@@ -208,7 +209,9 @@ class TransientQueues:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
         node_id, token = self._cluster.node_id, directory.new_token()
-        target = TransientTarget(name=name, key=key, node_id=node_id, token=token)
+        target = TransientTarget(
+            name=name, key=key, node_id=node_id, token=token, claimant=owner.claimant
+        )
         queue = self._hold(target, config, owner)
         self._declaring += 1
         try:
@@ -238,7 +241,7 @@ class TransientQueues:
         ):
             raise QueueLocked(target.name)
         definition = pb.TransientQueueDefinition(
-            name=target.name, node_id=target.node_id, token=target.token
+            name=target.name, node_id=target.node_id, token=target.token, claimant=target.claimant
         )
         return PutObject(
             kind=QUEUE_KIND,
@@ -267,7 +270,7 @@ class TransientQueues:
         self.counters.transient_lost_queues += len(lost)
         for queue, owner in lost:
             if not owner.is_closed:
-                owner.on_lost(f"exclusive queue '{queue.name}' was deleted: its node was silent")
+                owner.on_lost(f"exclusive queue '{queue.name}' was deleted: {_why_lost(owner)}")
             queue.close()
 
     def _enqueue(self, token: bytes, data: bytes) -> RequestRefused | None:
@@ -298,6 +301,10 @@ class TransientQueues:
 
     async def _serve_probe(self, request: pb.TransientProbeRequest) -> pb.TransientProbeResponse:
         return pb.TransientProbeResponse(is_held=request.token in self._held)
+
+
+def _why_lost(owner: QueueOwner) -> str:
+    return "its node was silent" + (", or its client has reconnected" if owner.claimant else "")
 
 
 def _owner_closed() -> RequestRefused:
