@@ -149,7 +149,9 @@ class DestinationApi:
     def topic_target(self, namespace: str, name: str, *, is_open: bool) -> SendTarget | None:
         """Returns None if `open_topic` has work left, unless it has just been called."""
         topic = self.directory.topic(namespace, name)
-        if topic is None or not (is_open or not any(self.directory.lacking_member(namespace, name))):
+        if topic is None or not (
+            is_open or not any(self.directory.lacking_member(namespace, name))
+        ):
             return None
         return self._topic_target(namespace, topic)
 
@@ -174,7 +176,9 @@ class DestinationApi:
             spare_topic=_key(name + QUEUE_SUFFIX, context),
         )
         declare = partial(self._declare, name, spec, context)
-        return await self._change("DeclareQueue", key, [Permission(Action.ADMIN, key)], context, declare)
+        return await self._change(
+            "DeclareQueue", key, [Permission(Action.ADMIN, key)], context, declare
+        )
 
     async def open_dead_letter_queue(self, context: RequestContext) -> None:
         """Needs no right, as the broker uses this queue on its own account."""
@@ -259,7 +263,9 @@ class DestinationApi:
                 raise denied(f"{who} has no right in the namespace {context.namespace}")
             config = QueueConfig(priority_max=PRIORITY_MAX)
             for _ in range(_ATTEMPTS_MAX):
-                if (queue := await self._queues.hold(key, name, config, owner, context)) is not None:
+                if (
+                    queue := await self._queues.hold(key, name, config, owner, context)
+                ) is not None:
                     queue.resource = ""  # No ACL entry can name it in advance.
                     if takes_messages:
                         await self._routing.barrier.spread()
@@ -290,7 +296,9 @@ class DestinationApi:
     def _allows(self, context: RequestContext, permission: Permission) -> bool:
         """Unlike `context.has`, this holds before a call has admitted the context."""
         admission = self._admission
-        return not admission.is_enabled or admission.authorizer.allows(context.principal, permission)
+        return not admission.is_enabled or admission.authorizer.allows(
+            context.principal, permission
+        )
 
     def _route(self, namespace: str, queue: RoutedQueue) -> Route:
         exchange = self._catalog.exchange(namespace, DEFAULT_EXCHANGE)
@@ -343,7 +351,9 @@ class DestinationApi:
                 return topic
             resource = self.directory.topic_resource(context.namespace, name)
             try:
-                await self._create_topic(pb.CreateTopicRequest(name=resource, config=config), context)
+                await self._create_topic(
+                    pb.CreateTopicRequest(name=resource, config=config), context
+                )
             except RequestRefused as refused:
                 if refused.reason != "ALREADY_EXISTS":
                     raise
