@@ -1,0 +1,142 @@
+"""Sends RECEIPT and ERROR frames in the order of the frames that they answer.
+
+A receipt says that its frame and all earlier ones are durable, except those that were rejected
+with an ERROR. A failure that is not the client's mistake closes the connection instead, so that
+no later receipt can hide it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from cluster.tasks import TaskGroup
+from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
+from node.protocols.activemq.stomp.frames import FatalError, StompError
+from node.rpc.errors import refused_of
+
+WAITING_MAX = 4_096
+_FATAL = (
+    Problem.ACKNOWLEDGEMENT_LOST,
+    Problem.OUTCOME_UNKNOWN,
+    Problem.ROLLED_BACK,
+    Problem.UNAVAILABLE,
+)
+_STORING = ("SEND", "COMMIT")
+
+Failure = StompError | DestinationError
+
+
+class AnsweredConnection(Protocol):
+    """Describes a connection to its answers."""
+
+    def send_frame(self, command: str, headers: dict[str, str], body: bytes = b"") -> None: ...
+
+    def send_error(self, error: Failure, receipt: str | None, *, is_fatal: bool) -> None: ...
+
+    def flush_settlements(self) -> Awaitable[None] | None: ...
+
+    def advance(self) -> None: ...
+
+
+class Answer:
+    """Stands for one frame until it has been answered. `then` runs after a success was reported."""
+
+    __slots__ = ("_answers", "command", "error", "is_done", "receipt", "settlements", "then")
+
+    def __init__(self, answers: Answers, command: str, receipt: str | None) -> None:
+        self.command = command
+        self.receipt = receipt
+        self.is_done = False
+        self.error: Failure | None = None
+        self.settlements = 0  # So many of the connection's settlements must be durable first.
+        self.then: Callable[[], None] | None = None
+        self._answers = answers
+
+    def finish(self, error: Failure | None = None) -> None:
+        if not self.is_done:
+            self.is_done, self.error = True, error
+            self._answers.send_finished()
+
+    @property
+    def is_fatal(self) -> bool:
+        if isinstance(self.error, DestinationError):
+            is_dropped = self.error.problem is Problem.RESOURCE_LIMIT and self.command in _STORING
+            return is_dropped or self.error.problem in _FATAL
+        return isinstance(self.error, FatalError)
+
+
+class Answers:
+    """Holds the frames that have been started and not answered, oldest first."""
+
+    def __init__(self, connection: AnsweredConnection, tasks: TaskGroup) -> None:
+        self._connection = connection
+        self._tasks = tasks
+        self._waiting: deque[Answer] = deque()
+        self._settlements = self._durable_settlements = 0
+        self._flushing: asyncio.Task[None] | None = None
+        self._has_ended = False
+        self.is_watched = False  # The connection is advanced once nothing waits.
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def expect(self, command: str, receipt: str | None) -> Answer:
+        answer = Answer(self, command, receipt)
+        if command in ("ACK", "NACK"):
+            self._settlements += 1
+        if receipt is not None:
+            answer.settlements = self._settlements
+        if not self._has_ended:
+            self._waiting.append(answer)
+        return answer
+
+    def end(self) -> None:
+        """Answers nothing more."""
+        self._has_ended = True
+        self._waiting.clear()
+        if self._flushing is not None:
+            self._flushing.cancel()
+
+    def send_finished(self) -> None:
+        waiting, connection = self._waiting, self._connection
+        while waiting and (answer := waiting[0]).is_done:
+            if answer.error is None and answer.settlements > self._durable_settlements:
+                self._flushing = self._flushing or self._tasks.start(self._flush(), name="flush")
+                return
+            waiting.popleft()
+            if answer.error is not None:
+                connection.send_error(answer.error, answer.receipt, is_fatal=answer.is_fatal)
+                continue
+            if answer.receipt is not None:
+                connection.send_frame("RECEIPT", {"receipt-id": answer.receipt})
+            if answer.then is not None:
+                asyncio.get_running_loop().call_soon(answer.then)
+        if self.is_watched and not waiting:
+            self.is_watched = False
+            asyncio.get_running_loop().call_soon(connection.advance)
+
+    async def _flush(self) -> None:
+        """Serves all receipts that wait by now, so that acknowledgements overlap."""
+        settlements = self._settlements
+        try:
+            if (flushed := self._connection.flush_settlements()) is not None:
+                await flushed
+        except Exception as failure:
+            self._flushing = None
+            self._connection.send_error(
+                failure_of(failure), self._waiting[0].receipt, is_fatal=True
+            )
+        else:
+            self._flushing, self._durable_settlements = None, settlements
+            self.send_finished()
+
+
+def failure_of(failure: Exception) -> Failure:
+    """Returns what the client is told. A bug is logged, and closes this connection alone."""
+    if isinstance(failure, StompError | DestinationError):
+        return failure
+    error = error_of(refused_of(failure))
+    return FatalError(error.text)

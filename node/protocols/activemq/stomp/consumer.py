@@ -1,0 +1,130 @@
+"""Reads the headers of SUBSCRIBE, and sends the MESSAGE frames of one subscription."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol
+
+from node.api.connections import ClientActivity, client_text
+from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.options import SubscribeOptions
+from node.protocols.activemq.destinations.subscription import Subscription
+from node.protocols.activemq.stomp.frames import Frame, StompError, Version, quoted
+from node.protocols.activemq.stomp.messages import headers_of
+from node.protocols.activemq.stomp.names import DestinationNames
+
+# These are ActiveMQ's defaults.
+QUEUE_PREFETCH, TOPIC_PREFETCH, DURABLE_PREFETCH, BROWSER_PREFETCH = 1_000, 32_767, 100, 500
+# All headers of a STOMP message are text, which this prefix lets a selector compare with numbers.
+_CONVERTING = "convert_string_expressions:"
+
+
+class ConsumingConnection(Protocol):
+    """Describes a connection to its session and its consumers."""
+
+    activity: ClientActivity
+
+    @property
+    def version(self) -> Version: ...
+
+    @property
+    def is_writable(self) -> bool: ...
+
+    def send_frame(self, command: str, headers: dict[str, str], body: bytes = b"") -> None: ...
+
+    def close(self, why: str) -> None: ...
+
+
+def durable_name(frame: Frame) -> str:
+    """ActiveMQ also accepts the misspelling of its early versions."""
+    return frame.name("activemq.subscriptionName") or frame.name("activemq.subcriptionName") or ""
+
+
+def options_of(frame: Frame, destination: Destination, version: Version) -> SubscribeOptions:
+    """Raises StompError."""
+    durable, is_browser = durable_name(frame), frame.flag("browser")
+    if any(part.is_advisory for part in destination.parts()):
+        raise StompError(f"advisory topics are not supported: {quoted(destination.name)}")
+    if durable and not destination.is_topic:
+        raise StompError("Invalid Subscription: cannot durably subscribe to a Queue destination!")
+    if is_browser and version is Version.V1_0:
+        raise StompError("browsing a queue requires STOMP 1.1 or later")
+    prefetch = TOPIC_PREFETCH if destination.is_topic else QUEUE_PREFETCH
+    if is_browser or durable:
+        prefetch = BROWSER_PREFETCH if is_browser else DURABLE_PREFETCH
+    selector = frame.headers.get("selector", "").strip()
+    return SubscribeOptions(
+        destination=destination,
+        name=client_text(frame.headers.get("id", "")),
+        selector=selector and _CONVERTING + selector,
+        # STOMP cannot pull, so a window of 0 would never deliver anything.
+        prefetch=max(frame.number("activemq.prefetchSize", prefetch, bits=32), 1),
+        is_auto_ack=frame.headers.get("ack") not in ("client", "client-individual"),
+        is_exclusive=frame.flag("activemq.exclusive"),
+        priority=frame.number("activemq.priority", 0, bits=8),
+        is_no_local=frame.flag("activemq.noLocal"),
+        durable_name=durable,
+        is_browser=is_browser,
+    )
+
+
+class Consumer:
+    """Implements `Receiver`. It has no room until `start`, so that its receipt comes first."""
+
+    subscription: Subscription
+
+    def __init__(
+        self,
+        connection: ConsumingConnection,
+        names: DestinationNames,
+        number: int,
+        frame: Frame,
+        options: SubscribeOptions,
+    ) -> None:
+        self.number = number
+        self.subscription_id = frame.name("id")
+        self.is_cumulative = frame.headers.get("ack") == "client"
+        self.options = options
+        self._connection = connection
+        self._names = names
+        self._has_ack_header = connection.version is Version.V1_2 and not options.is_auto_ack
+        self._is_started = self._is_closed = False
+
+    def start(self) -> None:
+        if not self._is_closed:
+            self._is_started = True
+            self.subscription.wake()
+
+    def close(self) -> None:
+        self._is_started, self._is_closed = False, True
+        self.subscription.close()
+
+    def room(self) -> int:
+        is_open = self._is_started and self._connection.is_writable
+        return (self.options.prefetch or 1) if is_open else 0
+
+    def deliver(self, message: Message, tag: int, redeliveries: int) -> None:
+        headers = headers_of(message, self._names, redeliveries)
+        if self.subscription_id is not None:
+            headers["subscription"] = self.subscription_id
+        if self._has_ack_header:
+            headers["ack"] = f"{self.number}-{tag}"
+        self._connection.activity.delivered += 1
+        self._connection.send_frame("MESSAGE", headers, message.body or b"")
+
+    def browsed(self) -> None:
+        headers = {
+            "subscription": self.subscription_id or "",
+            "browser": "end",
+            "destination": self._names.format(self.options.destination),
+            "message-id": "0",
+        }
+        self._connection.send_frame("MESSAGE", headers)
+
+    def ended(self, error: DestinationError) -> None:
+        """STOMP cannot cancel one subscription. A client that reconnects subscribes again."""
+        name = quoted(self._names.format(self.options.destination))
+        why = f"the subscription to {name} has ended: {error.text}"
+        asyncio.get_running_loop().call_soon(self._connection.close, why)

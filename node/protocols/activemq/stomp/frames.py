@@ -1,0 +1,93 @@
+"""Defines STOMP frames and their errors, and encodes the frames that the node sends."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from enum import StrEnum
+
+HEARTBEAT = b"\n"
+# The node keeps the names of receipts, subscriptions, transactions and temporary destinations.
+NAME_LENGTH_MAX = 1_000
+_QUOTED_LENGTH_MAX = 200
+_is_integer = re.compile(r" *[+-]?[0-9]{1,19} *").fullmatch
+
+
+class Version(StrEnum):
+    """Names a version of the protocol. A later version compares as greater."""
+
+    V1_0 = "1.0"
+    V1_1 = "1.1"
+    V1_2 = "1.2"
+
+
+class StompError(Exception):
+    """Rejects a frame, which has had no effect. As in ActiveMQ, the connection stays open."""
+
+
+class FatalError(StompError):
+    """Closes the connection after the ERROR frame."""
+
+
+@dataclass(slots=True)
+class Frame:
+    """Holds a frame whose headers have been unescaped. `size` is its length on the wire."""
+
+    command: str
+    headers: dict[str, str]
+    body: bytes = b""
+    size: int = 0
+
+    def require(self, name: str) -> str:
+        """Returns a header that the frame must have. Raises StompError."""
+        if (value := self.headers.get(name)) is None:
+            raise StompError(f"{self.command} requires the header {name}")
+        return value
+
+    def name(self, header: str) -> str | None:
+        """Returns a header whose value the node will keep. Raises FatalError."""
+        value = self.headers.get(header)
+        if value is not None and len(value) > NAME_LENGTH_MAX:
+            raise FatalError(f"the header {header} exceeds {NAME_LENGTH_MAX} characters")
+        return value
+
+    def number(self, header: str, default: int, *, bits: int = 64) -> int:
+        """Returns a header that must fit a signed integer of this size. Raises StompError."""
+        if (text := self.headers.get(header)) is None:
+            return default
+        if not (_is_integer(text) and -(1 << bits - 1) <= int(text) < 1 << bits - 1):
+            raise StompError(f"the header {header} is not a {bits}-bit integer: {quoted(text)}")
+        return int(text)
+
+    def flag(self, header: str) -> bool:
+        return self.headers.get(header, "").strip().lower() == "true"
+
+
+# No version can escape NUL, and 1.0 can escape nothing. A header from another protocol must still
+# not be able to end its line or its frame.
+_ESCAPES_1_1 = {"\\": "\\\\", "\n": "\\n", ":": "\\c", "\0": "\ufffd"}
+_VALUE_ESCAPES = {
+    Version.V1_0: {"\n": "\\n", "\0": "\ufffd"},
+    Version.V1_1: _ESCAPES_1_1,
+    Version.V1_2: {**_ESCAPES_1_1, "\r": "\\r"},
+}
+_VALUE_TABLES = {version: str.maketrans(table) for version, table in _VALUE_ESCAPES.items()}
+_NAME_TABLES = {version: {**table, ord(":"): "\\c"} for version, table in _VALUE_TABLES.items()}
+_has_special = re.compile(r"[\\\n\r:\0]").search
+
+
+def encode_frame(command: str, headers: dict[str, str], body: bytes, version: Version) -> bytes:
+    """Ends the frame with a line feed after the NUL, as ActiveMQ does."""
+    lines = [command]
+    for name, value in headers.items():
+        if _has_special(name):
+            name = name.translate(_NAME_TABLES[version])
+        if _has_special(value):
+            value = value.translate(_VALUE_TABLES[version])
+        lines.append(f"{name}:{value}")
+    return b"%b\n\n%b\0\n" % ("\n".join(lines).encode(errors="replace"), body)
+
+
+def quoted(text: str) -> str:
+    """Returns a client's text in a form that is short enough for an error message."""
+    return repr(text[:_QUOTED_LENGTH_MAX])

@@ -1,0 +1,113 @@
+"""Converts SEND frames to messages, and messages to the headers of MESSAGE frames."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+
+from node.filters.java_values import JavaFloat, PropertyValue
+from node.protocols.activemq.destinations.message import DEFAULT_PRIORITY, BodyType, Message
+from node.protocols.activemq.stomp.frames import Frame, StompError, quoted
+from node.protocols.activemq.stomp.names import DestinationNames
+
+_PRIORITY_MAX = 9
+# These are fields of the message, belong to the frame, or could be mistaken for the broker's.
+_NOT_PROPERTIES = frozenset(
+    (
+        *("destination", "correlation-id", "expires", "timestamp", "priority", "type"),
+        *("reply-to", "persistent", "JMSXGroupID", "JMSXGroupSeq", "JMSCorrelationID", "JMSType"),
+        *("receipt", "transaction", "content-length"),
+        *("message-id", "redelivered", "subscription", "JMSXUserID"),
+    )
+)
+# A property from another protocol must not decide how a client reads or acknowledges a frame.
+_FRAMING = frozenset(("content-length", "subscription", "ack", "redelivered"))
+_BODY_TYPES = {"text": BodyType.TEXT, "bytes": BodyType.BYTES}
+_OPAQUE = (BodyType.MAP, BodyType.STREAM, BodyType.OBJECT)
+_NO_TRANSFORMATION = "this broker does not transform messages"
+
+
+def message_of(frame: Frame, names: DestinationNames, message_id: str, now_ms: int) -> Message:
+    """Raises StompError or DestinationError."""
+    headers = frame.headers
+    properties: dict[str, PropertyValue] = {
+        name: value for name, value in headers.items() if name not in _NOT_PROPERTIES
+    }
+    reply_to = None
+    if (text := headers.get("reply-to")) is not None:
+        reply_to = names.parse_reply_to(text)
+        if reply_to is None:
+            properties["reply-to"] = text
+    if headers.get("transformation", "jms-byte") != "jms-byte":
+        properties["transformation-error"] = _NO_TRANSFORMATION
+    return Message(
+        names.parse(frame.require("destination")),
+        frame.body,
+        _body_type(headers),
+        properties,
+        message_id=message_id,
+        correlation_id=headers.get("JMSCorrelationID", headers.get("correlation-id")),
+        reply_to=reply_to,
+        type=headers.get("JMSType", headers.get("type")),
+        priority=min(max(frame.number("priority", DEFAULT_PRIORITY, bits=32), 0), _PRIORITY_MAX),
+        is_persistent=headers.get("persistent") == "true",
+        timestamp_ms=frame.number("timestamp", now_ms),
+        expires_at_ms=max(frame.number("expires", 0), 0),
+        group_id=headers.get("JMSXGroupID"),
+        group_sequence=frame.number("JMSXGroupSeq", 0, bits=32),
+    )
+
+
+def _body_type(headers: dict[str, str]) -> BodyType:
+    if (stated := headers.get("amq-msg-type")) is None:
+        return BodyType.BYTES if "content-length" in headers else BodyType.TEXT
+    if (body_type := _BODY_TYPES.get(stated.lower())) is None:
+        raise StompError(f"Unsupported message type {quoted(stated)}")
+    return body_type
+
+
+def headers_of(message: Message, names: DestinationNames, redeliveries: int) -> dict[str, str]:
+    """Leaves out `subscription` and `ack`. A text message has no content-length, if possible."""
+    headers = {
+        "destination": names.format(message.destination),
+        "message-id": message.message_id,
+        "expires": str(message.expires_at_ms),
+        "priority": str(message.priority),
+        "timestamp": str(message.timestamp_ms),
+    }
+    body = message.body or b""
+    if message.body_type is BodyType.BYTES or message.body_type in _OPAQUE or 0 in body:
+        headers["content-length"] = str(len(body))
+    if message.is_persistent:
+        headers["persistent"] = "true"
+    if redeliveries:
+        headers["redelivered"] = "true"
+    if message.correlation_id is not None:
+        headers["correlation-id"] = message.correlation_id
+    if message.reply_to is not None:
+        headers["reply-to"] = names.format(message.reply_to)
+    if message.type is not None:
+        headers["type"] = message.type
+    if message.user_id is not None:
+        headers["JMSXUserID"] = message.user_id
+    if message.group_id is not None:
+        headers["JMSXGroupID"] = message.group_id
+    if message.original_destination is not None:
+        headers["original-destination"] = names.format(message.original_destination)
+    if message.body_type in _OPAQUE:
+        headers["transformation-error"] = _NO_TRANSFORMATION
+    for name, value in message.properties.items():
+        if name and name not in headers and name not in _FRAMING:
+            headers[name] = value if isinstance(value, str) else _text_of(value)
+    return headers
+
+
+def _text_of(value: PropertyValue) -> str:
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, bytes):
+        return b64encode(value).decode()
+    if isinstance(value, JavaFloat):  # Further digits would only show the conversion to a double.
+        return repr(float(f"{value:.7g}"))
+    return str(value)

@@ -1,0 +1,148 @@
+"""Splits the bytes that a client sends into STOMP frames."""
+
+from __future__ import annotations
+
+import re
+
+from node.protocols.activemq.stomp.frames import FatalError, Frame, Version, quoted
+
+HEAD_BYTES_MAX = 128 << 10  # The head is the command and the headers.
+HEADERS_MAX = 1_000
+BODY_BYTES_MAX = 16 << 20
+# This replaces both sizes until the client has logged in.
+LOGIN_BYTES_MAX = 32 << 10
+
+_COMMANDS = {
+    **{name: name for name in ("CONNECT", "STOMP", "DISCONNECT", "SEND", "ACK", "NACK")},
+    **{name: name for name in ("SUBSCRIBE", "UNSUBSCRIBE", "BEGIN", "COMMIT", "ABORT")},
+    "SUB": "SUBSCRIBE",  # ActiveMQ accepts these abbreviations.
+    "UNSUB": "UNSUBSCRIBE",
+}
+_GAP = re.compile(rb"[\r\n \t\0]*")  # Heartbeats and padding separate frames.
+_HEAD_END = re.compile(rb"\n\r?\n|\0")
+_LENGTH = re.compile(r"\s*\+?([0-9]{1,18})\s*")
+_ESCAPE_1_1, _ESCAPE_1_2 = re.compile(r"\\[nc\\]"), re.compile(r"\\[ncr\\]")
+_UNESCAPED = {"\\n": "\n", "\\c": ":", "\\r": "\r", "\\\\": "\\"}
+
+
+class FrameParser:
+    """Examines each byte a bounded number of times, however the input is divided into reads."""
+
+    def __init__(self) -> None:
+        self.version = Version.V1_0
+        self.is_trusted = False
+        self._buffer = bytearray()
+        self._scanned = 0  # What is being looked for does not begin before this position.
+        self._frame: Frame | None = None  # Its head has left the buffer.
+        self._length: int | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self._buffer) + (self._frame.size if self._frame else 0)
+
+    @property
+    def has_partial_body(self) -> bool:
+        return self._frame is not None
+
+    @property
+    def body_length(self) -> int | None:
+        """Returns the length of the incomplete body, if its frame has announced it."""
+        return self._length
+
+    def feed(self, data: bytes) -> None:
+        self._buffer += data
+
+    def clear(self) -> None:
+        self._buffer = bytearray()
+        self._scanned, self._frame, self._length = 0, None, None
+
+    def next_frame(self) -> Frame | None:
+        """Returns None if the next frame is incomplete.
+
+        Raises FatalError, after which the rest of the input has no meaning.
+        """
+        if (frame := self._frame or self._take_head()) is None:
+            return None
+        buffer, end = self._buffer, self._length
+        if end is None:
+            limit = self._body_bytes_max()
+            if (end := buffer.find(0, self._scanned, limit + 1)) < 0:
+                if len(buffer) > limit:
+                    raise FatalError(f"the body of a frame exceeds the limit of {limit} bytes")
+                self._scanned = len(buffer)
+                return None
+        elif len(buffer) <= end:
+            return None
+        elif buffer[end]:
+            raise FatalError("the body is not followed by NUL after content-length bytes")
+        frame.body = bytes(buffer[:end])
+        frame.size += end + 1
+        del buffer[: end + 1]
+        self._scanned, self._frame, self._length = 0, None, None
+        return frame
+
+    def _body_bytes_max(self) -> int:
+        return BODY_BYTES_MAX if self.is_trusted else LOGIN_BYTES_MAX
+
+    def _take_head(self) -> Frame | None:
+        buffer = self._buffer
+        if buffer and buffer[0] <= 0x20 and (gap := _GAP.match(buffer)):
+            del buffer[: gap.end()]
+        limit = HEAD_BYTES_MAX if self.is_trusted else LOGIN_BYTES_MAX
+        if (found := _HEAD_END.search(buffer, self._scanned, limit)) is None:
+            if len(buffer) >= limit:
+                raise FatalError(f"the headers of a frame exceed the limit of {limit} bytes")
+            self._scanned = max(len(buffer) - 2, 0)
+            return None
+        start, end = found.span()
+        if end - start == 1:
+            raise FatalError("a frame ends before the empty line that follows its headers")
+        frame = self._parse_head(buffer[:start].decode(errors="replace"))
+        frame.size = end
+        del buffer[:end]
+        # Some clients copy the headers of a message, and with them its length, into an ACK.
+        if frame.command == "SEND" and (text := frame.headers.get("content-length")) is not None:
+            self._length = self._parse_length(text)
+        self._scanned, self._frame = 0, frame
+        return frame
+
+    def _parse_head(self, head: str) -> Frame:
+        first, *lines = head.split("\n", HEADERS_MAX + 1)
+        if len(lines) > HEADERS_MAX:
+            raise FatalError(f"a frame exceeds the limit of {HEADERS_MAX} headers")
+        if (command := _COMMANDS.get(first.rstrip())) is None:
+            raise FatalError(f"Unknown STOMP action: {quoted(first)}")
+        version = self.version
+        # In 1.1, a carriage return is data, unless the client evidently ends its lines with one.
+        if "\r" in head and (version is not Version.V1_1 or first.endswith("\r")):
+            lines = [line.removesuffix("\r") for line in lines]
+        headers: dict[str, str] = {}
+        for line in lines:
+            name, _, value = line.partition(":")
+            if name not in headers:
+                headers[name] = value
+        if version is Version.V1_0:
+            headers = {name: value.strip(" \t") for name, value in headers.items()}
+        # The version is not known yet when stomp.py sends STOMP, whose headers it escapes.
+        if "\\" in head and (version is not Version.V1_0 or command == "STOMP"):
+            headers = _unescape(headers, _ESCAPE_1_1 if version is Version.V1_1 else _ESCAPE_1_2)
+        return Frame(command, headers)
+
+    def _parse_length(self, text: str) -> int:
+        if (found := _LENGTH.fullmatch(text)) is None:
+            raise FatalError(f"content-length is not a number of bytes: {quoted(text)}")
+        if (length := int(found[1])) > (limit := self._body_bytes_max()):
+            raise FatalError(f"the body of a frame exceeds the limit of {limit} bytes")
+        return length
+
+
+def _unescape(headers: dict[str, str], escape: re.Pattern[str]) -> dict[str, str]:
+    """Keeps an undefined escape sequence as it is, like ActiveMQ."""
+    plain: dict[str, str] = {}
+    for name, value in headers.items():
+        plain.setdefault(escape.sub(_replacement, name), escape.sub(_replacement, value))
+    return plain
+
+
+def _replacement(found: re.Match[str]) -> str:
+    return _UNESCAPED[found[0]]

@@ -1,0 +1,255 @@
+"""Executes the frames of a connection that has logged in."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import count
+
+from node.protocols.activemq.destinations.client import Client
+from node.protocols.activemq.destinations.destination import Kind
+from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.stomp.answers import Answer
+from node.protocols.activemq.stomp.consumer import (
+    Consumer,
+    ConsumingConnection,
+    durable_name,
+    options_of,
+)
+from node.protocols.activemq.stomp.frames import FatalError, Frame, StompError, Version, quoted
+from node.protocols.activemq.stomp.messages import message_of
+from node.protocols.activemq.stomp.names import DestinationNames
+
+_ACK_ID = re.compile(r"([0-9]{1,19})-([0-9]{1,19})")
+
+# No later frame may start until this has been awaited.
+Blocking = Awaitable[None] | None
+
+
+class Session:
+    """Holds the subscriptions and the transactions of one connection."""
+
+    def __init__(
+        self,
+        connection: ConsumingConnection,
+        client: Client,
+        connection_id: str,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.client = client
+        self.client_id = ""
+        self._connection = connection
+        self._connection_id = connection_id
+        self._wall_ms = wall_ms
+        self._names = DestinationNames(connection_id)
+        self._consumers: dict[int, Consumer] = {}
+        self._transactions: dict[str, bool] = {}  # whether all of its frames have succeeded
+        self._consumer_numbers, self._message_numbers = count(1), count(1)
+        self._is_closed = False
+
+    @property
+    def held_messages(self) -> int:
+        return sum(one.subscription.unacknowledged for one in self._consumers.values())
+
+    async def claim_client_id(self, client_id: str) -> None:
+        await self.client.claim_client_id(client_id)
+        self.client_id = client_id
+
+    def execute(self, frame: Frame, answer: Answer) -> Blocking:
+        """Finishes the answer, now or later, unless it raises StompError or DestinationError."""
+        return _HANDLERS[frame.command](self, frame, answer)
+
+    def note_failure(self, frame: Frame) -> None:
+        """Keeps a transaction from committing without one of its frames."""
+        if frame.command in ("SEND", "ACK", "NACK"):
+            self._spoil(frame.headers.get("transaction"))
+
+    async def close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._close_consumers()
+            await self.client.close()
+
+    def _close_consumers(self) -> None:
+        while self._consumers:
+            self._consumers.popitem()[1].close()
+
+    async def _disconnect(self, _frame: Frame, answer: Answer) -> None:
+        """After the receipt, another connection can have the client id and the messages."""
+        if (flushed := self.client.flush()) is not None:
+            await flushed
+        await self.close()
+        answer.settlements = 0
+        answer.finish()
+
+    # --- sending
+
+    def _send(self, frame: Frame, answer: Answer) -> Blocking:
+        names, transaction = self._names, self._transaction_of(frame)
+        missing = names.missing_temporaries(frame.require("destination"))
+        if missing := missing + names.missing_temporaries(frame.headers.get("reply-to", "")):
+            return self._create_and_send(frame, answer, missing)
+        # ActiveMQ's JMS client parses the id as a connection, a session, a producer and a number.
+        message_id = f"{self._connection_id}:-1:1:{next(self._message_numbers)}"
+        message = message_of(frame, names, message_id, self._wall_ms())
+        if transaction is None:
+            return self.client.send(message, answer.finish)
+        done = partial(self._buffered, transaction, answer)
+        return self.client.send(message, done, transaction=transaction)
+
+    async def _create_and_send(
+        self, frame: Frame, answer: Answer, missing: list[tuple[Kind, str]]
+    ) -> None:
+        await self._names.create(self.client, missing)
+        if (blocking := self._send(frame, answer)) is not None:
+            await blocking
+
+    def _buffered(self, transaction: str, answer: Answer, error: DestinationError | None) -> None:
+        if error is not None:
+            self._spoil(transaction)
+        answer.finish(error)
+
+    # --- subscriptions
+
+    async def _subscribe(self, frame: Frame, answer: Answer) -> None:
+        """As in ActiveMQ, several subscriptions may have the same id."""
+        names, version = self._names, self._connection.version
+        if version is not Version.V1_0:
+            frame.require("id")
+        text = frame.require("destination")
+        await names.create(self.client, names.missing_temporaries(text))
+        options = options_of(frame, names.parse(text), version)
+        if options.durable_name and not self.client_id:
+            await self.claim_client_id(self._connection_id)
+        consumer = Consumer(self._connection, names, next(self._consumer_numbers), frame, options)
+        consumer.subscription = await self.client.subscribe(options, consumer)
+        self._consumers[consumer.number] = consumer
+        if answer.receipt is None:
+            consumer.start()
+        else:
+            answer.then = consumer.start
+        answer.finish()
+
+    async def _unsubscribe(self, frame: Frame, answer: Answer) -> None:
+        is_1_0 = self._connection.version is Version.V1_0
+        if not (is_1_0 and "destination" in frame.headers):
+            frame.require("id")
+        if durable := durable_name(frame):
+            # In 1.0, ActiveMQ expects a subscription to have the name of its client.
+            await self.client.remove_durable(durable, durable if is_1_0 else "")
+        else:
+            self._consumers.pop(self._unsubscribed(frame).number).close()
+        answer.finish()
+
+    def _unsubscribed(self, frame: Frame) -> Consumer:
+        consumers = reversed(self._consumers.values())
+        if (wanted := frame.headers.get("id")) is not None:
+            found = (one for one in consumers if one.subscription_id == wanted)
+        else:
+            destination = self._names.parse(frame.headers["destination"])
+            found = (one for one in consumers if one.options.destination == destination)
+        if (consumer := next(found, None)) is None:
+            raise StompError("No subscription matched.")
+        return consumer
+
+    # --- acknowledgements
+
+    def _ack(self, frame: Frame, answer: Answer) -> None:
+        transaction = self._transaction_of(frame)
+        consumer, tag = self._delivery_of(frame)
+        subscription, cumulative = consumer.subscription, consumer.is_cumulative
+        if not subscription.acknowledge(tag, cumulative=cumulative, transaction=transaction):
+            raise self._unexpected(frame)
+        answer.finish()
+
+    def _nack(self, frame: Frame, answer: Answer) -> None:
+        """Affects one message in every mode, as in ActiveMQ. `requeue` is RabbitMQ's header."""
+        if self._connection.version is Version.V1_0:
+            raise StompError("NACK requires STOMP 1.1 or later")
+        transaction = self._transaction_of(frame)
+        consumer, tag = self._delivery_of(frame)
+        if consumer.options.is_browser:
+            raise StompError("a browser's message cannot be rejected with NACK")
+        if not frame.flag("requeue"):
+            settled = consumer.subscription.poison(tag, transaction=transaction)
+        elif transaction is None:
+            settled = consumer.subscription.release(tag)
+        else:
+            raise StompError("a NACK with requeue:true cannot be part of a transaction")
+        if not settled:
+            raise self._unexpected(frame)
+        answer.finish()
+
+    def _delivery_of(self, frame: Frame) -> tuple[Consumer, int]:
+        version = self._connection.version
+        if version is Version.V1_2:
+            found = _ACK_ID.fullmatch(frame.require("id"))
+            if found and (consumer := self._consumers.get(int(found[1]))):
+                return consumer, int(found[2])
+            raise self._unexpected(frame)
+        message_id, wanted = frame.require("message-id"), frame.headers.get("subscription")
+        if version is Version.V1_1:
+            frame.require("subscription")
+        for consumer in self._consumers.values():
+            if wanted in (None, consumer.subscription_id):
+                tag = consumer.subscription.tag_of(message_id)
+                if tag is not None:
+                    return consumer, tag
+        raise self._unexpected(frame)
+
+    def _unexpected(self, frame: Frame) -> StompError:
+        name = frame.headers["id" if self._connection.version is Version.V1_2 else "message-id"]
+        return StompError(f"Unexpected {frame.command} received for message-id [{name[:200]}]")
+
+    # --- transactions
+
+    def _begin(self, frame: Frame, answer: Answer) -> None:
+        name = frame.name("transaction") or frame.require("transaction")
+        if name in self._transactions:
+            raise StompError(f"The transaction was already started: {name}")
+        self.client.begin(name)
+        self._transactions[name] = True
+        answer.finish()
+
+    async def _commit(self, frame: Frame, answer: Answer) -> None:
+        name = self._transaction_of(frame) or frame.require("transaction")
+        if not self._transactions.pop(name):
+            self.client.rollback(name)
+            raise FatalError(f"the transaction {quoted(name)} was rolled back, as a frame failed")
+        await self.client.commit(name)
+        answer.finish()
+
+    def _abort(self, frame: Frame, answer: Answer) -> None:
+        name = self._transaction_of(frame) or frame.require("transaction")
+        del self._transactions[name]
+        self.client.rollback(name)
+        answer.finish()
+
+    def _transaction_of(self, frame: Frame) -> str | None:
+        name = frame.headers.get("transaction")
+        if name is not None and name not in self._transactions:
+            raise StompError(f"Invalid transaction id: {name[:200]}")
+        return name
+
+    def _spoil(self, name: str | None) -> None:
+        if name in self._transactions:
+            self._transactions[name] = False
+
+    def _connect_again(self, _frame: Frame, _answer: Answer) -> None:
+        raise StompError("Already connected.")
+
+
+_HANDLERS: dict[str, Callable[[Session, Frame, Answer], Blocking]] = {
+    "SEND": Session._send,
+    "SUBSCRIBE": Session._subscribe,
+    "UNSUBSCRIBE": Session._unsubscribe,
+    "ACK": Session._ack,
+    "NACK": Session._nack,
+    "BEGIN": Session._begin,
+    "COMMIT": Session._commit,
+    "ABORT": Session._abort,
+    "DISCONNECT": Session._disconnect,
+    "CONNECT": Session._connect_again,
+    "STOMP": Session._connect_again,
+}
