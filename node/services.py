@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from cluster.api import Cluster
@@ -27,6 +28,8 @@ from node.api.log_writing import LogWritingApi
 from node.api.publishing import PublisherApi
 from node.api.queues import QueueApi
 from node.api.routing import RoutingApi
+from node.api.schedule_rights import admit_occurrences
+from node.api.schedules import ScheduleApi
 from node.api.stream_entries import StreamEntriesApi
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator
@@ -76,6 +79,9 @@ from node.routing.service import RoutingCore
 from node.rpc import methods as own
 from node.rpc.call import Deadline, Handler
 from node.rpc.peer_channel import NodeChannels, SharedChannels
+from node.schedules.rounds import RoundRunner
+from node.schedules.service import ScheduleService
+from node.schedules.timer import ScheduleTimer
 from node.storage.disk_watch import DiskRoom
 from node.storage.spill_files import SpillFiles
 from node.transactions.service import TransactionService
@@ -295,12 +301,30 @@ class Services:
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
             stream_groups=self._stream_groups,
             transactions=self._transactions,
+            schedules=self._schedules(cluster, router, access, admission, usage, counters),
             connections=ConnectionApi(self._connections(cluster, router, admin), admission),
             admission=admission,
             logins=logins,
             usage=usage,
             wall_ms=wall_ms,
         )
+
+    def _schedules(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        admission: Admission,
+        usage: NamespaceUsage,
+        counters: NodeCounters,
+    ) -> ScheduleApi:
+        wall_ms, admit = cluster.time.now_ms, partial(admit_occurrences, admission, usage)
+        service = ScheduleService(router, self._objects, cluster.platform.random, wall_ms)
+        rounds = RoundRunner(
+            service, access, self._transactions, admit=admit, wall_ms=wall_ms, counters=counters
+        )
+        self._timer = ScheduleTimer(cluster, router, service, rounds, counters, self._tasks)
+        return ScheduleApi(service, admission, usage)
 
     def _start_access_control(
         self,
@@ -394,6 +418,7 @@ class Services:
         """Take nothing in any more, answer what was, for at most `grace_s`, and end."""
         self.draining.set()
         deadline = Deadline(grace_s)
+        self._timer.stop()
         await self._transactions.steps.stop(within_s=grace_s)
         await self._transient.stop(within_s=deadline.left_s())
         await self._entries.stop(within_s=deadline.left_s())

@@ -24,6 +24,7 @@ from node.api.publishing import PublishApi, PublisherApi
 from node.api.queues import QueueApi
 from node.api.routing import RoutingApi
 from node.api.rules import AccessRule, Rule, denied
+from node.api.schedules import ScheduleApi
 from node.api.security import SecurityApi
 from node.api.sessions import own_session
 from node.api.stream_entries import StreamEntriesApi
@@ -79,6 +80,7 @@ class BrokerApi:
         stream_groups: GroupService,
         stream_entries: StreamEntriesApi,
         transactions: TransactionService,
+        schedules: ScheduleApi,
         connections: ConnectionApi,
         admission: Admission,
         logins: LoginStore,
@@ -104,6 +106,7 @@ class BrokerApi:
         self.stream_groups = StreamGroupApi(stream_groups, admission, self.admin, wall_ms)
         self.stream_entries = stream_entries
         self.transactions = TransactionApi(transactions, routing, self._ack_rule, admission, usage)
+        self.schedules = schedules
         self.callers = CallerApi(admission, logins)
         ownership = ProducerOwnership(producers, admission)
         publishing = PublishApi(produce, unary, admission, ownership, usage)

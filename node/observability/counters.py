@@ -82,6 +82,15 @@ class ProtocolCounters:
             self.errors[error_code] = self.errors.get(error_code, 0) + 1
 
 
+@dataclass(frozen=True, slots=True)
+class ScheduleGauges:
+    """Describes the cluster's unfinished schedules. Only the controller's leader reports them."""
+
+    count: int = 0
+    blocked: int = 0
+    overdue_ms: int = 0
+
+
 def _counter(meaning: str) -> Any:
     return field(default=0, metadata={"meaning": meaning})
 
@@ -105,6 +114,11 @@ class NodeCounters:
     producers_opened: int = _counter("Producers that were opened through this node.")
     transactions_begun: int = _counter("Transactions that coordinators on this node began.")
     transactions_committed: int = _counter("Transactions that coordinators on this node committed.")
+    schedule_occurrences: int = _counter("Occurrences of schedules that this node published.")
+    schedule_skipped_occurrences: int = _counter(
+        "Occurrences of schedules that this node skipped because they were too late."
+    )
+    schedules: ScheduleGauges = ScheduleGauges()
     read_records: int = _counter("Records that this node sent to readers.")
     read_bytes: int = _counter("Bytes that this node sent to readers.")
     # See node.partition.queue_rows.QueueCounts.

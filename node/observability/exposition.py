@@ -25,7 +25,7 @@ from prometheus_client.registry import Collector
 from cluster.api import Cluster
 from node.metadata.catalog import TopicCatalog
 from node.metadata.topics.replication import fragile_topics
-from node.observability.counters import Histogram, NodeCounters
+from node.observability.counters import Histogram, NodeCounters, ScheduleGauges
 from node.observability.replica_metrics import gauge, replica_metrics
 from node.observability.tls_metrics import tls_metrics
 from node.protocols.http.monitoring import MonitoringPort, node_page
@@ -67,6 +67,7 @@ class NodeCollector(Collector):
         yield from _requests(self._sources.counters)
         yield from _http_requests(self._sources.counters)
         yield from _protocols(self._sources.counters)
+        yield from _schedules(self._sources.counters.schedules)
         yield gauge(
             "inflight_bytes",
             "Bytes that this node took from producers and has not answered yet.",
@@ -277,6 +278,21 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
         "delivery_seconds",
         "Time from the append of records to their first delivery by a leader on this node.",
         counters.delivery_seconds,
+    )
+
+
+def _schedules(gauges: ScheduleGauges) -> Iterator[Metric]:
+    where = "Only the controller's leader reports it."
+    yield gauge("schedules", f"Number of unfinished schedules. {where}", gauges.count)
+    yield gauge(
+        "schedules_blocked",
+        f"Number of schedules whose next occurrence was refused. {where}",
+        gauges.blocked,
+    )
+    yield gauge(
+        "schedule_overdue_seconds",
+        f"Time since the oldest unpublished occurrence was due. {where}",
+        gauges.overdue_ms / 1000,
     )
 
 

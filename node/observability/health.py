@@ -18,7 +18,14 @@ from grpc_health.v1.health import aio as health
 from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.protocols.grpc.reflection import add_reflection
-from quorumq.v1 import admin_pb2, messaging_pb2, routing_pb2, security_pb2, transactions_pb2
+from quorumq.v1 import (
+    admin_pb2,
+    messaging_pb2,
+    routing_pb2,
+    schedules_pb2,
+    security_pb2,
+    transactions_pb2,
+)
 
 _SERVICES = tuple(
     file.services_by_name[name].full_name
@@ -28,6 +35,7 @@ _SERVICES = tuple(
         (security_pb2.DESCRIPTOR, "SecurityService"),
         (routing_pb2.DESCRIPTOR, "RoutingService"),
         (transactions_pb2.DESCRIPTOR, "TransactionService"),
+        (schedules_pb2.DESCRIPTOR, "ScheduleService"),
     )
 )
 _SERVING = health_pb2.HealthCheckResponse.SERVING

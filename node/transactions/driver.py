@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.tasks import TaskGroup
+from node.metadata.objects.schedule_sessions import serves_schedule
 from node.metadata.partition_router import PartitionRouter, propose
 from node.observability.counters import NodeCounters
 from node.partition.commands import Coordinate, Coordinated
@@ -201,7 +202,8 @@ class CoordinatorDriver:
             return
         stamp = local.store.stamp()
         now = table.circumstances("", stamp.log_time_ms, stamp.wall_time_ms)
-        if keys := [row.key for row in found if rows.is_idle(row, now)]:
+        idle = (row.key for row in found if rows.is_idle(row, now))
+        if keys := [key for key in idle if not serves_schedule(self._router.catalog, key)]:
             command = own.CoordinatorCommand(expire=own.ExpireRows(keys=keys))
             self._tasks.start(self._attempt(local, command), name="transaction expiry")
 

@@ -8,6 +8,7 @@ from quorumq.v1 import connections_pb2 as connections
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
+from quorumq.v1 import schedules_pb2 as schedules
 from quorumq.v1 import security_pb2 as security
 from quorumq.v1 import transactions_pb2 as transactions
 
@@ -16,7 +17,9 @@ _ADMIN = "/quorumq.v1.AdminService/"
 _SECURITY = "/quorumq.v1.SecurityService/"
 _ROUTING = "/quorumq.v1.RoutingService/"
 _TRANSACTIONS = "/quorumq.v1.TransactionService/"
+_SCHEDULES = "/quorumq.v1.ScheduleService/"
 _SERVICE_OF_MODULE = {
+    schedules.ListSchedulesRequest.__module__: _SCHEDULES,
     transactions.TransactRequest.__module__: _TRANSACTIONS,
     security.WhoAmIRequest.__module__: _SECURITY,
     routing.BindRequest.__module__: _ROUTING,
@@ -187,3 +190,8 @@ DESCRIBE_TRANSACTION = _repeatable(
 ABORT_TRANSACTION = _once(
     transactions.AbortTransactionRequest, transactions.AbortTransactionResponse
 )
+
+# The client always names a new schedule, so that a repeat finds it.
+CREATE_SCHEDULE = _repeatable(schedules.CreateScheduleRequest, schedules.CreateScheduleResponse)
+LIST_SCHEDULES = _repeatable(schedules.ListSchedulesRequest, schedules.ListSchedulesResponse)
+CANCEL_SCHEDULE = _repeatable(schedules.CancelScheduleRequest, schedules.CancelScheduleResponse)

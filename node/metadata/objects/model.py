@@ -13,6 +13,7 @@ ALL_OBJECTS_BYTES_MAX = 64 << 20
 QUEUE_KIND = "queue"
 NODE_KIND = "node"
 GROUP_KIND = "group"
+SCHEDULE_KIND = "schedule"
 
 _KIND = re.compile(r"[a-z0-9._-]{1,64}")
 

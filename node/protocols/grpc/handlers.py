@@ -15,6 +15,7 @@ from node.api.broker import BrokerApi
 from node.api.connections import ClientActivity
 from node.api.context import RequestContext
 from node.api.routing import RoutingApi
+from node.api.schedules import ScheduleApi
 from node.api.security import SecurityApi
 from node.api.transactions import TransactionApi
 from node.auth.credentials import Credentials, parse_authorization
@@ -40,6 +41,7 @@ def grpc_handlers(api: BrokerApi, origin_of: OriginOf, client_of: ClientOf) -> d
     """Returns the handlers of the public services, by method path."""
     table = _messaging(api) + _admin(api.admin) + _routing(api.routing)
     table += _security(api.security) + _transactions(api.transactions) + _backup(api.backup)
+    table += _schedules(api.schedules)
     context_of = partial(_context, origin_of, client_of)
     return {method.path: _handler(method, function, context_of) for method, function in table}
 
@@ -149,6 +151,14 @@ def _transactions(transactions: TransactionApi) -> _Table:
         (methods.LIST_TRANSACTIONS, transactions.list_transactions),
         (methods.DESCRIBE_TRANSACTION, transactions.describe_transaction),
         (methods.ABORT_TRANSACTION, transactions.abort_transaction),
+    ]
+
+
+def _schedules(schedules: ScheduleApi) -> _Table:
+    return [
+        (methods.CREATE_SCHEDULE, schedules.create_schedule),
+        (methods.LIST_SCHEDULES, schedules.list_schedules),
+        (methods.CANCEL_SCHEDULE, schedules.cancel_schedule),
     ]
 
 

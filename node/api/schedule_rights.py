@@ -1,0 +1,57 @@
+"""Decides who may see and cancel a schedule, and whether its creator may still publish."""
+
+from __future__ import annotations
+
+from node.api.admission import Admission
+from node.api.context import RequestContext
+from node.api.rules import denied
+from node.auth.namespace_usage import NamespaceUsage
+from node.auth.permissions import Action, AuthMethod, Permission, Principal
+from node.auth.quotas import Traffic
+from node.schedules.directory import Schedule
+from node.v1.schedules_pb2 import ScheduleCreator
+
+
+def creator_of(principal: Principal) -> ScheduleCreator:
+    name = "" if principal.method is AuthMethod.NONE else principal.name
+    return ScheduleCreator(name=name, method=principal.method.value, groups=principal.groups)
+
+
+def sending_right(topic: str) -> Permission:
+    return Permission(Action.PRODUCE, topic, is_for_sending=True)
+
+
+def may_see(schedule: Schedule, context: RequestContext) -> bool:
+    is_own = schedule.creator == context.principal.name
+    return is_own or context.may_list(schedule.topic, schedule.subscription or None)
+
+
+def may_read_record(schedule: Schedule, context: RequestContext) -> bool:
+    right = Permission(Action.CONSUME, schedule.topic, schedule.subscription or None)
+    return schedule.creator == context.principal.name or context.has(right)
+
+
+def check_cancellation(context: RequestContext, schedule: Schedule) -> None:
+    """The denial does not reveal the schedule's target."""
+    name = context.principal.name
+    if schedule.creator != name and not context.has(Permission(Action.ADMIN, schedule.topic)):
+        raise denied(f"{name} did not create the schedule, and lacks 'admin' on its target")
+
+
+def admit_occurrences(
+    admission: Admission, usage: NamespaceUsage, schedule: Schedule, size: int
+) -> None:
+    """Applies the creator's present rights and quotas. A schedule outlives its credentials."""
+    usage.check(schedule.topic)
+    creator = schedule.stored.creator
+    principal = Principal(creator.name, AuthMethod(creator.method), tuple(creator.groups))
+    if not admission.is_enabled or principal.is_unrestricted:
+        return
+    if principal.method is not AuthMethod.OIDC:
+        user = admission.catalog.users.get(principal.name)
+        if user is None or user.is_disabled:
+            raise denied(f"its creator {principal.name} is disabled or was deleted")
+    if not admission.authorizer.allows(principal, right := sending_right(schedule.topic)):
+        raise denied(f"its creator {principal.name} lacks the right {right}")
+    admission.quotas.check(principal, Traffic.PRODUCE)
+    admission.quotas.charge(principal, Traffic.PRODUCE, size)

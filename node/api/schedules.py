@@ -1,0 +1,174 @@
+"""Defines the calls of ScheduleService, which protocol adapters use as well."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from cluster import features
+from node.api import schedule_rights as rights
+from node.api.admission import Admission
+from node.api.changes import require
+from node.api.context import RequestContext
+from node.api.reply_topics import reply_topic_rule
+from node.api.rules import AUTHENTICATED
+from node.api.topology_listing import namespace_in
+from node.auth.namespace_usage import NamespaceUsage
+from node.auth.permissions import Permission
+from node.auth.quotas import Traffic
+from node.metadata.topics.model import Topic, namespace_of
+from node.metadata.topics.names import escape
+from node.records.batches import batch_of
+from node.rpc.call import Deadline
+from node.rpc.errors import bad_request
+from node.rpc.paging import page, token_of
+from node.rpc.produce_request import ReceivedProduce
+from node.schedules.directory import Schedule
+from node.schedules.occurrences import DUE_HEADER, ID_HEADER, NUMBER_HEADER, RECORD_BYTES_MAX
+from node.schedules.service import ScheduleService, schedule_key
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import schedules_pb2 as pb
+
+__all__ = ["DUE_HEADER", "ID_HEADER", "NUMBER_HEADER", "RECORD_BYTES_MAX", "ScheduleApi"]
+
+_PAGE_RECORD_BYTES = 1 << 20
+
+
+class ScheduleApi:
+    """Offers each RPC of schedules.proto as `await api.schedules.rpc_name(request, context)`.
+
+    An empty namespace stands for the caller's.
+    """
+
+    def __init__(
+        self, service: ScheduleService, admission: Admission, usage: NamespaceUsage
+    ) -> None:
+        self._service = service
+        self._admission = admission
+        self._usage = usage
+        self.create_schedule = admission.change("CreateSchedule", self._create, self._create_rule)
+        self.list_schedules = admission.query("ListSchedules", self._list, AUTHENTICATED)
+        self.cancel_schedule = admission.change("CancelSchedule", self._cancel, AUTHENTICATED)
+
+    @property
+    def is_available(self) -> bool:
+        """Whether all nodes support schedules."""
+        return self._admission.catalog.counters.machine_version >= features.SCHEDULES
+
+    def _create_rule(
+        self, request: pb.CreateScheduleRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        """The name of a queue that this node does not know counts as a topic name."""
+        _qualify(request, context)
+        topic = request.topic
+        if request.HasField("queue"):
+            key = f"{request.namespace}/{escape(request.queue)}"
+            topic = queue.topic if (queue := self._service.queues.get(key)) else key
+        yield rights.sending_right(topic)
+        batch = batch_of([request.record.SerializeToString()])
+        received = ReceivedProduce(wire.ProduceRequest(topic=topic), batch)
+        yield from reply_topic_rule(self._admission.catalog, received, context)
+
+    async def _create(
+        self, request: pb.CreateScheduleRequest, context: RequestContext
+    ) -> pb.CreateScheduleResponse:
+        def check(topic: Topic) -> None:
+            require(context, [rights.sending_right(topic.name)])
+            self._usage.check(topic.name)
+
+        _qualify(request, context)
+        self._admission.quotas.check(context.principal, Traffic.PRODUCE)
+        self._admission.quotas.charge(context.principal, Traffic.PRODUCE, request.ByteSize())
+        schedule, existed = await self._service.create(
+            request,
+            rights.creator_of(context.principal),
+            Deadline.of(context),
+            check=check,
+            is_restricted=context.authorizer is not None,
+        )
+        return pb.CreateScheduleResponse(schedule=_info(schedule), already_existed=existed)
+
+    async def _list(
+        self, request: pb.ListSchedulesRequest, context: RequestContext
+    ) -> pb.ListSchedulesResponse:
+        _qualify_topic(request, context)
+        visible = [
+            schedule
+            for schedule in await self._service.unfinished(Deadline.of(context))
+            if _is_selected(schedule, request) and rights.may_see(schedule, context)
+        ]
+        chosen, token = page(
+            sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
+        )
+        response, size = pb.ListSchedulesResponse(next_page_token=token), 0
+        for schedule in chosen:
+            info = _info(schedule)
+            if request.with_records and rights.may_read_record(schedule, context):
+                info.record.SetInParent()
+                info.record.MergeFromString(schedule.stored.record)
+                size += info.record_bytes
+            response.schedules.append(info)
+            if size >= _PAGE_RECORD_BYTES and schedule is not chosen[-1]:
+                response.next_page_token = token_of(_place(schedule))
+                break
+        return response
+
+    async def _cancel(
+        self, request: pb.CancelScheduleRequest, context: RequestContext
+    ) -> pb.CancelScheduleResponse:
+        key = schedule_key(namespace_in(request.namespace, context), request.schedule_id)
+        check = partial(rights.check_cancellation, context)
+        existed = await self._service.cancel(key, Deadline.of(context), check)
+        return pb.CancelScheduleResponse(existed=existed)
+
+
+def _qualify(request: pb.CreateScheduleRequest, context: RequestContext) -> None:
+    if not request.topic and not request.queue:
+        raise bad_request("topic", "or queue is required")
+    _qualify_topic(request, context)
+
+
+def _qualify_topic(
+    request: pb.CreateScheduleRequest | pb.ListSchedulesRequest, context: RequestContext
+) -> None:
+    """Fills in the namespace, and makes the topic's name a full one."""
+    named = namespace_of(request.topic) if "/" in request.topic else ""
+    if named and request.namespace not in ("", named):
+        raise bad_request("topic", f"is not in namespace {request.namespace[:200]}")
+    request.namespace = namespace_in(request.namespace or named, context)
+    if request.topic and "/" not in request.topic:
+        request.topic = f"{request.namespace}/{request.topic}"
+
+
+def _is_selected(schedule: Schedule, request: pb.ListSchedulesRequest) -> bool:
+    return (
+        (request.all_namespaces or namespace_of(schedule.topic) == request.namespace)
+        and schedule.stored.schedule_id.startswith(request.prefix)
+        and request.topic in ("", schedule.topic)
+        and request.queue in ("", schedule.stored.queue)
+        and (schedule.blocked_at_ms > 0 or not request.only_blocked)
+    )
+
+
+def _place(schedule: Schedule) -> str:
+    return f"{namespace_of(schedule.row.name)}\0{schedule.stored.schedule_id}"
+
+
+def _info(schedule: Schedule) -> pb.ScheduleInfo:
+    stored, progress = schedule.stored, schedule.stored.progress
+    return pb.ScheduleInfo(
+        namespace=namespace_of(schedule.row.name),
+        schedule_id=stored.schedule_id,
+        topic=schedule.topic,
+        queue=stored.queue,
+        timing=stored.timing,
+        record_bytes=len(stored.record),
+        principal=schedule.creator,
+        created_at_ms=schedule.row.created_at_ms,
+        next_at_ms=schedule.next_at_ms,
+        last_at_ms=progress.last_at_ms,
+        published_count=progress.published_count,
+        skipped_count=progress.skipped_count,
+        blocked=progress.blocked if progress.HasField("blocked") else None,
+        blocked_at_ms=progress.blocked_at_ms,
+    )

@@ -1,0 +1,1 @@
+"""Publishes records later or repeatedly. See docs/internals/schedules.md."""
