@@ -24,6 +24,7 @@ from node.backup.topology import restored_bindings
 from node.backup.transfer import Pace, TransferProgress, for_each
 from node.backup.translation import Translation
 from node.backup.verify import verify
+from node.metadata.objects.model import SCHEDULE_KIND
 from node.metadata.restore.commands import restore_mark
 from node.partition.machine import PartitionMachine
 from node.records.sparse import shrunk
@@ -221,11 +222,15 @@ class BackupRestore:
                 )
 
     async def _import_objects(self, topics: list[RestoredTopic], *, includes_unowned: bool) -> None:
-        """Binds the objects to the new ids. One that has its topic's name is renamed with it."""
+        """Binds the objects to the new ids. One that has its topic's name is renamed with it.
+
+        A renamed topic gets no schedules, whose ids belong to those of the original."""
         by_old_id = {topic.files.topic_id: topic for topic in topics}
         rows = []
         for row in self._catalog.objects:
             if (topic := by_old_id.get(row.topic_id)) is not None:
+                if row.kind == SCHEDULE_KIND and topic.row.name != topic.files.name:
+                    continue
                 row.name = topic.row.name if row.name == topic.files.name else row.name
                 row.topic_id = topic.topic_id
                 row.subscription_id = topic.subscription_ids.get(row.subscription_id, "")

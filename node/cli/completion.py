@@ -103,6 +103,14 @@ def complete_queue(ctx: click.Context, _: click.Parameter, incomplete: str) -> l
     return _matching(ctx, names, incomplete)
 
 
+def complete_schedule(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        found = await client.schedules.list_schedules(namespace=_namespace(ctx), prefix=incomplete)
+        return [schedule.schedule_id for schedule in found]
+
+    return _matching(ctx, names, incomplete)
+
+
 def _namespace(ctx: click.Context) -> str:
     namespace = ctx.params.get("namespace")
     return namespace if isinstance(namespace, str) else "default"

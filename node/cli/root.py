@@ -34,6 +34,7 @@ COMMANDS = {
     "queue": ("node.cli.queues", "Create, list, describe, purge and delete queues."),
     "group": ("node.cli.consumer_groups", "List, describe and seek Kafka consumer groups."),
     "binding": ("node.cli.bindings", "Route from exchanges to queues and other exchanges."),
+    "schedule": ("node.cli.schedules", "Publish a record later or repeatedly."),
     "dlq": ("node.cli.dlq", "List, summarize, redrive and purge dead letters."),
     "trace": ("node.cli.trace", "Show where a record is and what became of it."),
     "top": ("node.cli.top", "Show live throughput and backlog."),

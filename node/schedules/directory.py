@@ -24,6 +24,7 @@ class Schedule:
     subscription: str  # It is empty unless the target is a queue.
     creator: str
     next_at_ms: int  # 0 means that it has finished.
+    planned_at_ms: int
     blocked_at_ms: int
 
     def replaced_by(self, stored: StoredSchedule, request_id: int) -> PutObject:
@@ -77,5 +78,6 @@ class ScheduleDirectory:
             subscription=subscription.name if subscription else "",
             creator=stored.creator.name,
             next_at_ms=next_at_ms(stored.progress),
+            planned_at_ms=stored.progress.planned_at_ms,
             blocked_at_ms=stored.progress.blocked_at_ms,
         )

@@ -18,7 +18,7 @@ from node.rpc.errors import RequestRefused, refused_of
 from node.schedules.directory import Schedule
 from node.schedules.occurrences import batch_count_max, occurrence
 from node.schedules.service import ScheduleService
-from node.schedules.timeline import Timeline, next_at_ms
+from node.schedules.timeline import Timeline, is_corrected, next_at_ms
 from node.transactions.coordinators import Caller
 from node.transactions.service import TransactionService
 from node.v1.schedules_pb2 import ScheduleProgress, StoredSchedule
@@ -81,7 +81,9 @@ class RoundRunner:
             [occurrence(stored, *advanced.take()) for _ in range(stored.progress.batch_count)]
         )
         step = pb.TransactRequest(number=stored.progress.transaction)
-        if not stored.progress.has_skipped and unchanged.has_missed(self._wall_ms()):
+        now_ms = self._wall_ms()
+        skips = not stored.progress.has_skipped and unchanged.has_missed(now_ms)
+        if skips or is_corrected(schedule.planned_at_ms, now_ms):
             # An earlier round may have committed it, which the answer to an abort reveals.
             step.end = pb.TRANSACTION_END_ABORT
         else:
@@ -124,8 +126,9 @@ class RoundRunner:
         self, schedule: Schedule, timeline: Timeline, *, has_published: bool
     ) -> ScheduleProgress:
         now_ms, progress = self._wall_ms(), timeline.progress
-        timeline.skip_missed(now_ms)
-        progress.has_skipped = not has_published and not timeline.has_missed(now_ms)
+        timeline.plan(now_ms)
+        has_skipped = progress.skipped_count > schedule.stored.progress.skipped_count
+        progress.has_skipped = has_skipped and not (has_published or timeline.has_missed(now_ms))
         topic = self._access.catalog.topic_by_id(schedule.row.topic_id)
         count_max = batch_count_max(schedule.stored, topic) if topic else 1
         progress.batch_count = max(1, timeline.count_due(now_ms, count_max))

@@ -14,7 +14,9 @@ REPEAT_MAX = (1 << 53) - 1
 PERIOD_MS_MIN, RAPID_REPEAT_MAX = 100, 1_000
 CATCH_UP_MS = 86_400_000
 SERIES_MAX = 100
-# This bounds the time that one call of `skip_missed` takes.
+# As in cron, time that goes back further than this was wrong, and nothing waits for it to return.
+CORRECTION_MS = 3 * 3_600_000
+# This bounds the time that one call of `plan` takes.
 _SKIPS_PER_CALL = 200
 
 
@@ -33,7 +35,10 @@ def first_progress(timing: ScheduleTiming, now_ms: int) -> ScheduleProgress:
     if timing.cron and not (start_ms := next_match_ms(timing.cron, timing.time_zone, now_ms)):
         raise bad_request("timing.cron", f"{timing.cron!r} never matches")
     return ScheduleProgress(
-        next_series_at_ms=start_ms + timing.delay_ms, transaction=1, batch_count=1
+        next_series_at_ms=start_ms + timing.delay_ms,
+        transaction=1,
+        batch_count=1,
+        planned_at_ms=now_ms,
     )
 
 
@@ -41,6 +46,11 @@ def next_at_ms(progress: ScheduleProgress) -> int:
     """Returns when the next occurrence is due, or 0 if the schedule has finished."""
     times_ms = (progress.next_series_at_ms, *(series.next_at_ms for series in progress.series))
     return min(filter(None, times_ms), default=0)
+
+
+def is_corrected(earlier_ms: int, now_ms: int) -> bool:
+    """Returns whether the clocks have been set far back since they showed the earlier time."""
+    return now_ms < earlier_ms - CORRECTION_MS
 
 
 class Timeline:
@@ -65,12 +75,26 @@ class Timeline:
             count += 1
         return count
 
+    def plan(self, now_ms: int) -> None:
+        """Skips missed occurrences, or follows a correction of the clocks."""
+        timing, progress = self._timing, self.progress
+        if is_corrected(progress.planned_at_ms, now_ms):
+            shift_ms = now_ms - progress.planned_at_ms
+            for series in progress.series:
+                series.next_at_ms += shift_ms
+            if progress.next_series_at_ms:
+                progress.next_series_at_ms += shift_ms
+            if timing.cron:
+                self._plan_series(after_ms=now_ms)
+        progress.planned_at_ms = now_ms
+        self._skip_missed(now_ms)
+
     def has_missed(self, now_ms: int) -> bool:
         """Returns whether the next occurrence is to be skipped. The latest due one never is."""
         is_late = 0 < next_at_ms(self.progress) < self._horizon_ms(now_ms)
         return is_late and self.count_due(now_ms, 2) == 2
 
-    def skip_missed(self, now_ms: int) -> None:
+    def _skip_missed(self, now_ms: int) -> None:
         """Skips missed occurrences. After very many cron matches, some remain for the next call."""
         for _ in range(_SKIPS_PER_CALL):
             if not self.has_missed(now_ms):
@@ -116,7 +140,9 @@ class Timeline:
         if len(progress.series) == SERIES_MAX:
             del progress.series[0]
         progress.series.add(next_at_ms=at_ms, repeat=timing.repeat)
-        if timing.cron and (
-            match_ms := next_match_ms(timing.cron, timing.time_zone, at_ms - timing.delay_ms)
-        ):
-            progress.next_series_at_ms = match_ms + timing.delay_ms
+        if timing.cron:
+            self._plan_series(after_ms=at_ms - timing.delay_ms)
+
+    def _plan_series(self, after_ms: int) -> None:
+        match_ms = next_match_ms(self._timing.cron, self._timing.time_zone, after_ms)
+        self.progress.next_series_at_ms = match_ms and match_ms + self._timing.delay_ms

@@ -26,6 +26,7 @@ from node.rpc.errors import RequestRefused
 from node.schedules.directory import Schedule
 from node.schedules.rounds import RoundRunner
 from node.schedules.service import ScheduleService
+from node.schedules.timeline import is_corrected
 
 # A finished schedule stays this long, so that a repeat of its creation finds it.
 FINISHED_MS, FINISHED_MAX = 300_000, 10_000
@@ -109,7 +110,13 @@ class ScheduleTimer:
             blocked=sum(1 for one in due if one.blocked_at_ms),
             overdue_ms=now_ms - due[0].next_at_ms if due else 0,
         )
-        self._queue([*due, *_expired(schedules, now_ms)])
+        # These would wait until the clocks reach a time that has turned out to be wrong.
+        stranded = (
+            one
+            for one in schedules
+            if is_corrected(one.planned_at_ms, now_ms) and not 0 < one.next_at_ms <= now_ms
+        )
+        self._queue([*due, *stranded, *_expired(schedules, now_ms)])
         later_ms = (one.next_at_ms - now_ms for one in unfinished if one.next_at_ms > now_ms)
         return min(_LOOK_S, min(later_ms, default=math.inf) / 1000)
 
@@ -145,6 +152,8 @@ class ScheduleTimer:
 
     async def _run_round(self, schedule: Schedule) -> None:
         number, has_succeeded = schedule.row.number, False
+        if number in self._running:
+            return
         self._running.add(number)
         try:
             self._rate.take(1 + len(schedule.row.value) // _ROUND_BYTES)

@@ -57,6 +57,7 @@ from quorumq.records import Record as Record
 from quorumq.records import RecordMetadata as RecordMetadata
 from quorumq.records import RecordOptions as RecordOptions
 from quorumq.routing import Routing as Routing
+from quorumq.schedules import Schedules as Schedules
 from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
 from quorumq.transaction import Transaction as Transaction

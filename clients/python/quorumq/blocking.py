@@ -55,6 +55,7 @@ from quorumq.records import (
     RecordOptions,
 )
 from quorumq.routing import Routing
+from quorumq.schedules import Schedules
 from quorumq.security import Security
 from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints
@@ -176,6 +177,14 @@ class BlockingRouting(_BlockingService[Routing]):
     list_bindings = waiting(Routing.list_bindings)
     publish = waiting(Routing.publish)
     publish_many = waiting(Routing.publish_many)
+
+
+class BlockingSchedules(_BlockingService[Schedules]):
+    """Offers every call of `Schedules`."""
+
+    create_schedule = waiting(Schedules.create_schedule)
+    list_schedules = waiting(Schedules.list_schedules)
+    cancel_schedule = waiting(Schedules.cancel_schedule)
 
 
 class SentRecord:
@@ -582,6 +591,8 @@ class BlockingClient(Blocking[Client]):
         self.security._reopen = self._reopen_security
         self.routing = BlockingRouting(there.routing, thread)
         self.routing._reopen = self._reopen_routing
+        self.schedules = BlockingSchedules(there.schedules, thread)
+        self.schedules._reopen = self._reopen_schedules
 
     def _reopen_admin(self) -> BlockingAdmin:
         thread = self._own_thread()
@@ -597,6 +608,11 @@ class BlockingClient(Blocking[Client]):
         thread = self._own_thread()
         self._there.routing.timeout_ms = self.routing.timeout_ms
         return BlockingRouting(self._there.routing, thread)
+
+    def _reopen_schedules(self) -> BlockingSchedules:
+        thread = self._own_thread()
+        self._there.schedules.timeout_ms = self.schedules.timeout_ms
+        return BlockingSchedules(self._there.schedules, thread)
 
     def close(self) -> None:
         self.__exit__(None, None, None)

@@ -32,6 +32,7 @@ from quorumq.reader import MAX_MESSAGE_BYTES, Reader
 from quorumq.records import Headers, Record, RecordMetadata, RecordOptions
 from quorumq.requests import Requests
 from quorumq.routing import Routing
+from quorumq.schedules import Schedules
 from quorumq.security import Security
 from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints, unreachable_hint
@@ -59,6 +60,7 @@ class Client:
         self.admin = Admin(connection)
         self.security = Security(connection)
         self.routing = Routing(connection)
+        self.schedules = Schedules(connection)
         self._producers: list[Producer] = []
         self._readers: list[Reader] = []
         self._consumers: list[Consumer] = []

@@ -24,6 +24,7 @@ import { Protocols } from "./views/protocols.js";
 import { Queue } from "./views/queue.js";
 import { Queues } from "./views/queues.js";
 import { Routing } from "./views/routing.js";
+import { Schedules } from "./views/schedules.js";
 import { Subscription } from "./views/subscription.js";
 import { Subscriptions } from "./views/subscriptions.js";
 import { Topic } from "./views/topic.js";
@@ -68,6 +69,7 @@ const SECTIONS = [
     // Links of earlier releases lead to the queues through a tab of this view.
     view: ([tab]) => (tab === "queues" ? html`<${Queues} />` : html`<${Routing} tab=${tab} />`),
   },
+  { id: "schedules", label: "Schedules", view: () => html`<${Schedules} />` },
   {
     id: "dead-letters",
     label: "Dead letters",

@@ -15,6 +15,7 @@ from quorumq.v1 import (
     queues_pb2,
     records_pb2,
     routing_pb2,
+    schedules_pb2,
     security_pb2,
     transactions_pb2,
 )
@@ -27,6 +28,7 @@ _MODULES = (
     queues_pb2,
     records_pb2,
     routing_pb2,
+    schedules_pb2,
     security_pb2,
     transactions_pb2,
 )

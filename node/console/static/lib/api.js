@@ -106,6 +106,15 @@ export function transactions(rpc, body, signal) {
   return request("POST", `transactions/${rpc}`, body, signal);
 }
 
+/** @template {keyof Api.ScheduleService} K
+ * @param {K} rpc
+ * @param {Sparse<Api.ScheduleService[K][0]>} body
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.ScheduleService[K][1]>} */
+export function schedules(rpc, body, signal) {
+  return request("POST", `schedules/${rpc}`, body, signal);
+}
+
 /** Fetches the pages of a list until it ends or has at least `limit` items.
  * @param {(paging: {page_size: number, page_token: string}) => Promise<any>} fetchPage
  * @param {string} field The field of a page that holds its items.
