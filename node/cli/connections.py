@@ -188,7 +188,8 @@ def show_consumers_of(ctx: click.Context, **source: str) -> None:
 
 def _show_consumers(output: Output, found: pb.ListConsumersResponse, title: str = "") -> None:
     row = _consumer_row if output.form == "table" else as_dict
-    columns = (*_CONSUMER_COLUMNS, *_IDENTITY_COLUMNS, ("client", "client"))
+    selectors = [("selector", "selector")] * any(one.selector for one in found.consumers)
+    columns = (*_CONSUMER_COLUMNS, *_IDENTITY_COLUMNS, ("client", "client"), *selectors)
     output.items([row(one) for one in found.consumers], columns, title=title)
     _warn_if_incomplete(len(found.consumers), found)
 

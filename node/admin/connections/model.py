@@ -41,6 +41,7 @@ class ConsumerState:
     is_exclusive: bool = False
     priority: int = 0
     session_id: str = ""
+    selector: str = ""
 
 
 class LiveConnection:
