@@ -1,0 +1,1 @@
+"""Serves OpenWire, the protocol of the JMS client of ActiveMQ Classic."""

@@ -1,0 +1,76 @@
+"""Tells a client which temporary destinations exist.
+
+The client subscribes to these advisories by default, and refuses to send to a temporary
+destination that it has not been told of.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from node.protocols.activemq.destinations.client import Client
+from node.protocols.activemq.destinations.destination import ADVISORY_PREFIX, Destination, Kind
+from node.protocols.activemq.destinations.message import BodyType, Message
+from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.addresses import destination_bytes, wire_destination
+from node.protocols.activemq.openwire.command_codec import write_nested
+from node.protocols.activemq.openwire.encoding import NULL
+from node.protocols.activemq.openwire.link import Link
+from node.protocols.activemq.openwire.message_codec import dispatch_frame, wire_identity
+
+WATCHERS_MAX = 16
+_PRESUMED_MAX = 256
+_TOPICS = {
+    Kind.TEMPORARY_QUEUE: Destination(Kind.TOPIC, ADVISORY_PREFIX + "TempQueue"),
+    Kind.TEMPORARY_TOPIC: Destination(Kind.TOPIC, ADVISORY_PREFIX + "TempTopic"),
+}
+
+
+def watched_kinds(destination: Destination) -> list[Kind]:
+    """Returns nothing unless the destination consists of the two advisory topics alone."""
+    parts = destination.parts()
+    kinds = [kind for kind, topic in _TOPICS.items() if topic in parts]
+    return kinds if len(kinds) == len(parts) else []
+
+
+class TemporaryAdvisories:
+    """Serves one consumer. It ignores the prefetch, because a late advisory fails a reply."""
+
+    def __init__(
+        self, link: Link, client: Client, consumer: c.ConsumerId, kinds: list[Kind]
+    ) -> None:
+        self._link, self._client, self._kinds = link, client, kinds
+        self._consumer = write_nested(consumer)
+        self._sequence = 0
+        self._presumed: dict[Destination, None] = {}
+        self.close = client.watch_temporaries(self._on_change)
+
+    def presume(self, reply_to: Destination) -> None:
+        """Announces the reply address of a request, which may have overtaken the news of it."""
+        if reply_to not in self._presumed and not self._client.knows_temporary(reply_to):
+            self._announce(reply_to, True)
+            self._presumed[reply_to] = None
+            if len(self._presumed) > _PRESUMED_MAX:  # The oldest one has long been deleted.
+                self._on_change(next(iter(self._presumed)), False)
+
+    def _on_change(self, destination: Destination, exists: bool) -> None:
+        self._presumed.pop(destination, None)
+        self._announce(destination, exists)
+
+    def _announce(self, destination: Destination, exists: bool) -> None:
+        if destination.kind not in self._kinds or destination_bytes(destination) == NULL:
+            return
+        self._sequence += 1
+        message = Message(_TOPICS[destination.kind], None, BodyType.NONE, type="Advisory")
+        message.is_persistent = False
+        name = f"ID:quorumq-advisory-{self._link.since_ms}:0:0:{self._sequence}"
+        message_id, change = wire_identity(name, 0), _change_bytes(destination, exists)
+        self._link.output.send(dispatch_frame(self._consumer, message, message_id, 0, 0, change))
+
+
+@lru_cache(maxsize=16)
+def _change_bytes(destination: Destination, exists: bool) -> bytes:
+    """Every connection of the node is told of the same change."""
+    change = c.DestinationChange.ADD if exists else c.DestinationChange.REMOVE
+    owner = c.ConnectionId(destination.name.rpartition(":")[0])
+    return write_nested(c.DestinationInfo(owner, wire_destination(destination), change))

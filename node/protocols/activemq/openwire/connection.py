@@ -1,0 +1,398 @@
+"""Runs one OpenWire connection.
+
+WireFormatInfo -> ConnectionInfo and login -> commands -> RemoveInfo -> ShutdownInfo
+
+Commands take effect in order. Sends, acknowledgements and commits only begin in order, and any
+other command that has to wait pauses the input. If the socket closes, the commands that have been
+received are still executed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+
+from cluster.tasks import TaskGroup
+from node.api.connections import ConsumerState, client_text
+from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.service import Destinations
+from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.command_codec import (
+    decode_frame,
+    encode_frame,
+    response_frame,
+)
+from node.protocols.activemq.openwire.conversation import Conversation
+from node.protocols.activemq.openwire.errors import (
+    JavaException,
+    JmsError,
+    MalformedFrame,
+    error_of,
+    illegal_state,
+    unsupported,
+)
+from node.protocols.activemq.openwire.frame_input import MESSAGE_TYPES, FrameInput
+from node.protocols.activemq.openwire.link import Asked, Peer
+from node.protocols.activemq.openwire.message_codec import COMMAND_HEAD
+from node.protocols.activemq.openwire.negotiation import WireFormat, negotiate
+from node.protocols.connection.client import ClientConnection
+from node.protocols.connection.heartbeats import HeartbeatTimer, enable_keepalive
+from node.protocols.connection.login import credentials_of
+from node.protocols.connection.server import ProtocolServer
+from quorumq.v1.connections_pb2 import ConnectionInfo
+
+logger = logging.getLogger(__name__)
+
+# An application may create a connection long before it uses it, and the client logs in only then.
+LOGIN_S_MAX = 3_600.0
+NEGOTIATION_S_MAX = 10.0
+ID_LENGTH_MAX = 255
+_CLOSING_S_MAX = 10.0
+# A client that fails over reconnects at once, so a refused one is kept waiting.
+_REFUSED_LINGER_S = 1.0
+_EVICTION_S = 2.0
+_BESIDE_MAX = 1_000
+_TRANSPORT_BYTES_HIGH = 64 << 10
+_COMMAND_WORK = 4
+_ALONE, _BESIDE = "alone", "beside"
+_KEEP_ALIVE = encode_frame(c.KeepAliveInfo())
+_ACK = c.MessageAck.TYPE
+
+
+class OpenWireConnection(ClientConnection):
+    """Implements `Link`."""
+
+    def __init__(self, server: ProtocolServer, destinations: Destinations) -> None:
+        self._input = FrameInput(self._take_frame, self._refuse_large)
+        super().__init__(server, self._input, "OpenWireConnect")
+        self._destinations = destinations
+        self._requests = server.counted.requests
+        self._format: WireFormat | None = None
+        self._conversation: Conversation | None = None
+        self._login_digest = 0
+        self._alone: asyncio.Task[None] | None = None
+        self._beside: dict[asyncio.Task[None], None] = {}
+        self._finishing: asyncio.Task[None] | None = None
+        self._patience: asyncio.Timeout | None = None
+        self._closes_by = 0.0
+        self._has_ended = False
+        self.set_deadline(NEGOTIATION_S_MAX, partial(self.abort, "it has sent no WireFormatInfo"))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self.transport.set_write_buffer_limits(_TRANSPORT_BYTES_HIGH)
+        enable_keepalive(transport)
+
+    # --- input
+
+    def advance(self) -> None:
+        intake = self.intake
+        try:
+            if self._input.advance(intake):
+                intake.yield_turn()
+        except MalformedFrame as failure:
+            self.server.counted.count("malformed", "MalformedFrame")
+            self.close(f"the input is not valid OpenWire: {failure}")
+        except Exception as failure:
+            self.close(error_of(failure).text)
+        if self._conversation is not None and self._finishing is None:
+            self._conversation.consuming.wake()
+        if self.is_lost and not intake.is_paused:
+            self._begin_closing()
+        intake.settle()
+
+    def _take_frame(self, frame: bytes) -> None:
+        if self._format is None:
+            self._negotiate(decode_frame(frame))
+            return
+        if len(frame) < COMMAND_HEAD.size:
+            raise MalformedFrame("a frame is too short for a command")
+        kind, conversation, requests = frame[0], self._conversation, self._requests
+        command_id, wants_response = COMMAND_HEAD.unpack_from(frame)
+        asked = command_id if wants_response else None
+        if conversation is not None and conversation.transactions.audit is not None:
+            conversation.transactions.observe(kind, command_id)
+        try:
+            if conversation is not None and kind in MESSAGE_TYPES:
+                requests["Message"] = requests.get("Message", 0) + 1
+                conversation.producing.send(frame, asked)
+            elif conversation is not None and kind == _ACK:
+                requests["MessageAck"] = requests.get("MessageAck", 0) + 1
+                conversation.consuming.acknowledge(frame, asked)
+            else:
+                self.charge(_COMMAND_WORK)
+                self._execute(decode_frame(frame), asked)
+        except (JmsError, DestinationError) as failure:
+            self.fail(asked, error_of(failure))
+
+    def _refuse_large(self, beginning: bytes, size: int) -> None:
+        if self._conversation is None:
+            raise MalformedFrame("a message precedes the ConnectionInfo")
+        command_id, wants_response = COMMAND_HEAD.unpack_from(beginning)
+        self._conversation.producing.refuse_large(
+            beginning, size, command_id if wants_response else None
+        )
+
+    def _execute(self, command: c.Structure, asked: Asked) -> None:
+        if not isinstance(command, c.WireCommand):
+            raise MalformedFrame(f"{type(command).__name__} is not a command")
+        self.server.counted.count(c.name_of(command))
+        if isinstance(command, c.KeepAliveInfo):
+            if command.wants_response:
+                self.output.send(_KEEP_ALIVE)
+        elif isinstance(command, c.Response):
+            pass  # A client that fails over sends one in place of some unanswered commands.
+        elif isinstance(command, c.ShutdownInfo):
+            self._begin_closing()
+        elif isinstance(command, c.BrokerInfo):
+            self._refuse_connection(asked, unsupported("networks of brokers"))
+        elif isinstance(command, c.OpenConnection):
+            self.run_alone(None, partial(self._open, command, asked))
+        elif isinstance(command, c.RemoveInfo) and isinstance(command.target, c.ConnectionId):
+            self.run_alone(asked, partial(self._end_conversation, command.last_delivered))
+        elif self._conversation is not None:
+            self._conversation.execute(command, asked)
+        elif self.login.is_complete:
+            raise illegal_state("the connection has been closed")
+        else:
+            raise MalformedFrame(f"{c.name_of(command)} precedes the ConnectionInfo")
+
+    # --- opening
+
+    def _negotiate(self, offer: c.Structure) -> None:
+        self._format = agreed = negotiate(offer)
+        node = self.server.node
+        self.activity.library = client_text(agreed.library)
+        name = f"quorumq-{node.config.node_id}"
+        broker = c.BrokerInfo(c.BrokerId(f"ID:{name}-{node.cluster_id()}"), name=name)
+        self.output.send(encode_frame(agreed.offer(node.version)) + encode_frame(broker))
+        self.set_deadline(LOGIN_S_MAX, partial(self.abort, "it has not logged in"))
+        if agreed.inactivity_ms:
+            HeartbeatTimer(self, _KEEP_ALIVE, agreed.inactivity_ms / 2_000).start()
+
+    async def _open(self, info: c.OpenConnection, asked: Asked) -> None:
+        try:
+            peer = _peer_of(info)
+            if self._conversation is None:
+                await self._log_in(info)
+                client = self._destinations.connect(
+                    peer.connection_id, self.login.new_context, self._on_client_lost
+                )
+                self._conversation = Conversation(self, client, peer)
+                await self._conversation.start()
+            elif self._conversation.peer.connection_id != peer.connection_id:
+                raise unsupported("several connections on one socket")
+        except Exception as failure:
+            error = error_of(failure)
+            is_retried = error.is_transient and info.is_fault_tolerant
+            self._refuse_connection(asked, error, is_silent=is_retried)
+            return
+        self.activity.name = client_text(peer.client_id)
+        self._input.is_trusted = True
+        if not self.is_lost and self._finishing is None:
+            self.clear_deadline()
+            self.server.listener.mark_busy(self.transport)
+        self.answer(asked)
+
+    async def _log_in(self, info: c.OpenConnection) -> None:
+        """A pool may open the same socket again, but only for the same user."""
+        digest = hash((info.user, info.password))
+        if not self.login.is_complete:
+            is_named = info.user or info.password
+            named = credentials_of(info.user or "", info.password or "") if is_named else None
+            await self.login.complete(named)
+            self._login_digest = digest
+        elif digest != self._login_digest:
+            raise JmsError(JavaException.SECURITY, "a connection cannot change its user")
+
+    def _refuse_connection(self, asked: Asked, error: JmsError, is_silent: bool = False) -> None:
+        if not is_silent:
+            self.answer(asked, error)
+        self.intake.discard()
+        if not self.is_lost and self._finishing is None:
+            self.set_deadline(_REFUSED_LINGER_S, partial(self.hang_up, error.text))
+
+    def _on_client_lost(self, error: DestinationError) -> None:
+        self.close(error.text)
+
+    # --- what the parts use
+
+    @property
+    def tasks(self) -> TaskGroup:
+        return self.server.tasks
+
+    @property
+    def _fails_over(self) -> bool:
+        return self._conversation is not None and self._conversation.peer.fails_over
+
+    def charge(self, work: int) -> None:
+        self._input.work_left -= work
+
+    def answer(self, asked: Asked, error: JmsError | None = None) -> None:
+        if error is None:
+            if asked is not None:
+                self.output.send(response_frame(asked))
+        elif self._format is not None:
+            errors = self.server.counted.errors
+            errors[error.kind.value] = errors.get(error.kind.value, 0) + 1
+            thrown = c.Throwable(error.kind.class_name(self._format.jms_package), error.text)
+            frame = c.AsyncError(thrown) if asked is None else c.ExceptionResponse(asked, thrown)
+            self.output.send(encode_frame(frame))
+
+    def fail(self, asked: Asked, error: JmsError) -> None:
+        if error.is_transient and self._fails_over:
+            self.hang_up(error.text)
+        else:
+            self.answer(asked, error)
+
+    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+        self.intake.pause(_ALONE)
+        self._alone = self.tasks.start(self._run(asked, work), name="command")
+        self._alone.add_done_callback(self._end_alone)
+
+    def run_beside(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+        task = self.tasks.start(self._run(asked, work), name="command")
+        self._beside[task] = None
+        task.add_done_callback(self._end_beside)
+        if len(self._beside) >= _BESIDE_MAX:
+            self.intake.pause(_BESIDE)
+
+    async def _run(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+        except Exception as failure:
+            self.fail(asked, error_of(failure))
+        else:
+            self.answer(asked)
+
+    def _end_alone(self, _task: object) -> None:
+        self._alone = None
+        self.intake.resume(_ALONE)
+
+    def _end_beside(self, task: asyncio.Task[None]) -> None:
+        del self._beside[task]
+        self.intake.resume(_BESIDE)
+
+    def resume_output(self) -> None:
+        if self._conversation is not None:
+            self._conversation.client.resume()
+
+    # --- what operators see
+
+    def add_details(self, info: ConnectionInfo) -> None:
+        super().add_details(info)
+        info.heartbeat_ms = 0 if self._format is None else self._format.inactivity_ms
+        if self._finishing is not None:
+            info.state = "closing"
+
+    def held_messages(self) -> int:
+        consumers = self._conversation.consuming.consumers if self._conversation else {}
+        return sum(len(one.held) for one in consumers.values() if not one.info.is_browser)
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        if self._conversation is not None:
+            yield from self._conversation.client.consumers()
+
+    def log_closing(self, why: str) -> None:
+        level = self.server.log_level()
+        logger.log(level, "closing the OpenWire client at %s: %r", self.peer[0], why)
+
+    # --- closing
+
+    def hang_up(self, why: str) -> None:
+        if self._finishing is None:
+            self.log_closing(why)
+        self._begin_closing()
+
+    def close(self, why: str) -> None:
+        """Sends the reason, unless the client would hide the disconnect from its application."""
+        if self._finishing is None and not self._fails_over:
+            self.answer(None, JmsError(JavaException.GENERAL, why))
+        self.hang_up(why)
+
+    def shut_down(self, within_s: float) -> None:
+        self.close("the node is shutting down")
+        self._hurry(within_s)
+
+    async def evict(self, why: str) -> None:
+        self.close(why)
+        self._hurry(_EVICTION_S)
+        assert self._finishing is not None
+        await asyncio.wait([self._finishing])
+
+    def abort(self, why: str = "") -> None:
+        super().abort(why)
+        self._begin_closing()
+        self._hurry(0.0)
+
+    def on_lost(self) -> None:
+        if self._has_ended:
+            self.release()
+        elif self._finishing is None:
+            self.set_deadline(_CLOSING_S_MAX, self.abort)
+            self.advance()
+
+    def _begin_closing(self) -> None:
+        if self._finishing is None:
+            self.intake.discard()
+            self.output.stop_deliveries()
+            self.clear_deadline()
+            self._closes_by = asyncio.get_running_loop().time() + _CLOSING_S_MAX
+            self._finishing = self.tasks.start(self._finish(), name="closing")
+
+    def _hurry(self, within_s: float) -> None:
+        self._closes_by = min(self._closes_by, asyncio.get_running_loop().time() + within_s)
+        if self._patience is not None and not self._patience.expired():
+            self._patience.reschedule(self._closes_by)
+
+    async def _finish(self) -> None:
+        try:
+            async with asyncio.timeout_at(self._closes_by) as self._patience:
+                if self._alone is not None:
+                    await asyncio.wait([self._alone])
+                await self._await_answers()
+        except TimeoutError:
+            for task in filter(None, [self._alone, *self._beside]):
+                task.cancel()
+        self._patience = None
+        if running := list(filter(None, [self._alone, *self._beside])):
+            await asyncio.wait(running)
+        if not self.is_lost:
+            self.set_deadline(_CLOSING_S_MAX, self.abort)
+            self.output.flush()
+        if (conversation := self._conversation) is not None:
+            self._conversation = None
+            await conversation.end(c.DELIVERED_UNKNOWN)
+        self._has_ended = True
+        if self.is_lost:
+            self.release()
+        else:
+            self.output.close()
+
+    async def _await_answers(self) -> None:
+        if self._beside:
+            await asyncio.wait(list(self._beside))
+        if self._conversation is not None:
+            await self._conversation.consuming.catch_up()
+
+    async def _end_conversation(self, last_delivered: int) -> None:
+        """Returns once the client id is free, and the messages are back in their queues."""
+        if (conversation := self._conversation) is not None:
+            conversation.consuming.remove_all(last_delivered)
+            await self._await_answers()
+            await conversation.end(last_delivered)
+            self._conversation = None
+
+
+def _peer_of(info: c.OpenConnection) -> Peer:
+    if info.broker_path or info.is_master_connector:
+        raise unsupported("networks of brokers")
+    connection_id, client_id = info.connection and info.connection.value, info.client_id or ""
+    if not connection_id or len(connection_id) > ID_LENGTH_MAX:
+        raise illegal_state(f"a connection id must have 1 to {ID_LENGTH_MAX} characters")
+    if len(client_id) > ID_LENGTH_MAX:
+        text = f"a client id may have {ID_LENGTH_MAX} characters"
+        raise JmsError(JavaException.INVALID_CLIENT_ID, text)
+    return Peer(connection_id, client_id, info.is_fault_tolerant, info.is_reconnect)

@@ -1,0 +1,112 @@
+"""Dispatches the messages of one subscription, within its prefetch window or as it pulls them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+
+from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.subscription import Subscription
+from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.advisories import TemporaryAdvisories
+from node.protocols.activemq.openwire.command_codec import encode_frame, write_nested
+from node.protocols.activemq.openwire.errors import error_of
+from node.protocols.activemq.openwire.held_messages import HeldMessages
+from node.protocols.activemq.openwire.link import Link
+from node.protocols.activemq.openwire.message_codec import dispatch_frame, wire_identity
+
+PREFETCH_MAX = 32_767
+_PULL_S_MAX = 365 * 86_400.0
+
+
+class WireConsumer:
+    """Implements `Receiver`. `subscription` is set once the model has accepted the consumer."""
+
+    subscription: Subscription
+
+    def __init__(
+        self,
+        link: Link,
+        info: c.OpenConsumer,
+        held: HeldMessages,
+        advisories: Iterable[TemporaryAdvisories],
+    ) -> None:
+        self.info, self.held = info, held
+        self.set_prefetch(info.prefetch)
+        self._link, self._advisories = link, advisories
+        self._id = write_nested(info.consumer)
+        self._is_pulling = False
+        self._pull_timeout: asyncio.Task[None] | None = None
+
+    def set_prefetch(self, prefetch: int) -> None:
+        self.prefetch = min(max(prefetch, 0), PREFETCH_MAX)
+
+    def pull(self, timeout_ms: int, catch_up: Callable[[], Awaitable[None]]) -> None:
+        """Asks for one message. `catch_up` waits for the connection's own earlier commands."""
+        if self.prefetch:
+            return
+        self._end_pull()
+        self._is_pulling = True
+        if timeout_ms and not self.info.is_browser:  # A browser takes no message for its end.
+            waiting = self._time_out(min(timeout_ms / 1000, _PULL_S_MAX), catch_up)
+            self._pull_timeout = self._link.tasks.start(waiting, name="pull")
+        self.subscription.wake()
+
+    def close(self, last_delivered: int) -> None:
+        """Takes the tag of the last message that the application has seen, if the client knows."""
+        self._end_pull()
+        is_known = last_delivered != c.DELIVERED_UNKNOWN
+        seen = max(last_delivered, self.held.last_consumed) if is_known else None
+        self.subscription.close(last_seen_tag=seen)
+
+    async def _time_out(self, wait_s: float, catch_up: Callable[[], Awaitable[None]]) -> None:
+        if wait_s > 0:
+            await asyncio.sleep(wait_s)
+        try:
+            # However short the timeout is, a message that is ready must be found.
+            await catch_up()
+            await self.subscription.drain()
+        except Exception as failure:
+            self._link.fail(None, error_of(failure))
+        if self._is_pulling:
+            self._is_pulling, self._pull_timeout = False, None
+            self._dispatch_nothing()
+
+    def _end_pull(self) -> None:
+        self._is_pulling = False
+        if self._pull_timeout is not None:
+            self._pull_timeout.cancel()
+            self._pull_timeout = None
+
+    def _dispatch_nothing(self) -> None:
+        nothing = c.MessageDispatch(self.info.consumer, self.info.destination)
+        self._link.output.send(encode_frame(nothing))
+
+    # --- what the model calls
+
+    def room(self) -> int:
+        if not self._link.is_writable:
+            return 0
+        return max(self.prefetch - len(self.held.prefetched), int(self._is_pulling))
+
+    def deliver(self, message: Message, tag: int, redeliveries: int) -> None:
+        if message.reply_to is not None and message.reply_to.is_temporary:
+            for advisories in self._advisories:
+                advisories.presume(message.reply_to)
+        message_id, link = wire_identity(message.message_id, tag), self._link
+        self.held.add(tag, message_id[1])
+        link.activity.delivered += 1
+        link.output.send(dispatch_frame(self._id, message, message_id, tag, redeliveries))
+        if self._is_pulling:
+            self._end_pull()
+
+    def browsed(self) -> None:
+        self._dispatch_nothing()
+
+    def ended(self, error: DestinationError) -> None:
+        """Closes the client's consumer, which would otherwise wait in vain."""
+        self._end_pull()
+        self._link.fail(None, error_of(error))
+        closing = c.ConsumerControl(self.info.destination, True, self.info.consumer)
+        self._link.output.send(encode_frame(closing))

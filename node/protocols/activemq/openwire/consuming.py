@@ -1,0 +1,216 @@
+"""Opens and closes the consumers of a connection, and applies their acknowledgements."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from node.protocols.activemq.destinations.client import Client
+from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.options import SubscribeOptions
+from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.addresses import required_destination
+from node.protocols.activemq.openwire.advisories import (
+    WATCHERS_MAX,
+    TemporaryAdvisories,
+    watched_kinds,
+)
+from node.protocols.activemq.openwire.consumer import WireConsumer
+from node.protocols.activemq.openwire.errors import (
+    JmsError,
+    MalformedFrame,
+    illegal_state,
+    over_limit,
+    unsupported,
+)
+from node.protocols.activemq.openwire.held_messages import HeldMessages
+from node.protocols.activemq.openwire.link import Asked, Link, Peer
+from node.protocols.activemq.openwire.message_codec import HeadCache, read_ack, read_ack_head
+from node.protocols.activemq.openwire.transactions import OpenTransaction, Transactions
+
+CONSUMERS_MAX = 10_000
+_DELIVERED, _POISON, _STANDARD, _REDELIVERED, _INDIVIDUAL, _UNMATCHED, _EXPIRED = c.AckType
+_HELD_PER_WORK = 64
+
+# This holds the session's number and the consumer's.
+_Key = tuple[int, int]
+
+
+class Consuming:
+    """Calls `claim_client_id` before it uses a durable subscription."""
+
+    def __init__(
+        self,
+        link: Link,
+        client: Client,
+        peer: Peer,
+        transactions: Transactions,
+        claim_client_id: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.consumers: dict[_Key, WireConsumer] = {}
+        self._link, self._client, self._peer = link, client, peer
+        self._transactions, self._claim_client_id = transactions, claim_client_id
+        self._advisories: dict[_Key, TemporaryAdvisories] = {}
+        self._heads = HeadCache(read_ack_head)
+        self._with_more_room: dict[WireConsumer, None] = {}
+
+    async def add(self, info: c.OpenConsumer) -> None:
+        """Accepts a consumer that exists, which a client repeats if it fails over meanwhile."""
+        key, destination = _key_of(info.consumer), required_destination(info.destination)
+        if info.is_network or info.bridge_filter is not None:
+            raise unsupported("networks of brokers")
+        if key in self.consumers or key in self._advisories:
+            return
+        if kinds := watched_kinds(destination):
+            if len(self._advisories) >= WATCHERS_MAX:
+                raise over_limit(f"a connection may have {WATCHERS_MAX} consumers of advisories")
+            assert info.consumer is not None
+            watcher = TemporaryAdvisories(self._link, self._client, info.consumer, kinds)
+            self._advisories[key] = watcher
+            return
+        if len(self.consumers) >= CONSUMERS_MAX:
+            raise over_limit(f"a connection may have {CONSUMERS_MAX} consumers")
+        options = SubscribeOptions(
+            destination=destination,
+            name=f"{self._peer.connection_id}:{key[0]}:{key[1]}",
+            selector=(info.selector or "").strip(),
+            is_exclusive=info.is_exclusive,
+            priority=info.priority,
+            is_no_local=info.no_local,
+            durable_name=(info.subscription_name or "") if destination.is_topic else "",
+            is_browser=info.is_browser,
+        )
+        if options.durable_name:
+            await self._claim_client_id()
+        await self.catch_up()
+        held = HeldMessages(self._peer.has_reconnected)
+        consumer = WireConsumer(self._link, info, held, self._advisories.values())
+        consumer.subscription = await self._client.subscribe(options, consumer)
+        self.consumers[key] = consumer
+        self._with_more_room[consumer] = None
+
+    async def catch_up(self) -> None:
+        """Waits until the connection's earlier sends and settlements have taken effect."""
+        with suppress(DestinationError):  # A message whose acknowledgement is lost comes again.
+            await self._flush()
+
+    def remove(self, consumer_id: c.ConsumerId, last_delivered: int) -> None:
+        self._remove(_key_of(consumer_id), last_delivered)
+
+    def remove_all(self, last_delivered: int, session: int | None = None) -> None:
+        for key in [*self.consumers, *self._advisories]:
+            if session is None or key[0] == session:
+                self._remove(key, last_delivered)
+
+    def _remove(self, key: _Key, last_delivered: int) -> None:
+        if (consumer := self.consumers.pop(key, None)) is not None:
+            self._with_more_room.pop(consumer, None)
+            consumer.close(last_delivered)
+        elif (advisories := self._advisories.pop(key, None)) is not None:
+            advisories.close()
+
+    def pull(self, command: c.MessagePull) -> None:
+        if (consumer := self.consumers.get(_key_of(command.consumer))) is not None:
+            consumer.pull(command.timeout_ms, self.catch_up)
+
+    def control(self, command: c.ConsumerControl) -> None:
+        """After a failover, a consumer has no prefetch until its client has dropped old copies."""
+        if (consumer := self.consumers.get(_key_of(command.consumer))) is not None:
+            consumer.set_prefetch(command.prefetch)
+            self._with_more_room[consumer] = None
+
+    def wake(self) -> None:
+        """Continues the deliveries once for all the commands of a turn."""
+        while self._with_more_room:
+            self._with_more_room.popitem()[0].subscription.wake()
+
+    # --- acknowledgements
+
+    def acknowledge(self, frame: bytes, asked: Asked) -> None:
+        """Raises MalformedFrame, JmsError and DestinationError."""
+        head, at = self._heads.read(frame)
+        ack_type, first, last, count, cause = read_ack(frame, at)
+        if ack_type > _EXPIRED:
+            raise MalformedFrame(f"the acknowledgement type {ack_type} is unknown")
+        key = _key_of(head.consumer)
+        consumer = self.consumers.get(key)
+        if ack_type == _REDELIVERED or key in self._advisories:
+            # As in ActiveMQ, only the client counts the redeliveries that it makes by itself.
+            self._link.answer(asked)
+            return
+        if ack_type == _DELIVERED:
+            if consumer is not None and (tag := consumer.held.find(last)) is not None:
+                is_duplicate = first is None and head.transaction is None
+                if is_duplicate and self._peer.has_reconnected:
+                    consumer.held.mark_recognized(tag)
+                else:
+                    consumer.held.mark_consumed(tag)
+                self._with_more_room[consumer] = None
+            self._link.answer(asked)
+            return
+        transaction = None
+        if head.transaction is not None and not (consumer and consumer.info.is_browser):
+            transaction = self._transactions.find(head.transaction)
+        count = 1 if ack_type == _INDIVIDUAL else count
+        settled = 0
+        if consumer is not None:
+            if count != 1:
+                self._link.charge(len(consumer.held) // _HELD_PER_WORK)
+            tags = consumer.held.covered(first, last, count)
+            settled = self._settle(consumer, tags, ack_type, transaction, cause)
+        self._conclude(asked, transaction, is_complete=settled == count)
+
+    def _settle(
+        self,
+        consumer: WireConsumer,
+        tags: list[int],
+        ack_type: int,
+        transaction: OpenTransaction | None,
+        cause: str,
+    ) -> int:
+        subscription, settled = consumer.subscription, 0
+        self._with_more_room[consumer] = None
+        for tag in tags:
+            try:
+                if ack_type == _POISON:
+                    settled += subscription.poison(tag, transaction=transaction, cause=cause)
+                elif ack_type == _EXPIRED and transaction is None:
+                    settled += subscription.expire(tag)
+                else:
+                    settled += subscription.acknowledge(tag, transaction=transaction)
+            except DestinationError as failure:
+                if transaction is not None:
+                    transaction.failure = failure.text
+                raise
+            if transaction is None:
+                consumer.held.remove(tag)
+            else:
+                transaction.take(consumer.held, tag)
+        return settled
+
+    def _conclude(
+        self, asked: Asked, transaction: OpenTransaction | None, *, is_complete: bool
+    ) -> None:
+        """A late acknowledgement that wants no response is normal after a failover."""
+        if transaction is not None:
+            if not is_complete:
+                transaction.refuse_acks()
+            self._link.answer(asked)
+        elif asked is not None:
+            if not is_complete:
+                raise _unmatched()
+            self._link.run_beside(asked, self._flush)
+
+    async def _flush(self) -> None:
+        if (waiting := self._client.flush()) is not None:
+            await waiting
+
+
+def _key_of(consumer: c.ConsumerId | None) -> _Key:
+    if consumer is None:
+        raise illegal_state("the command names no consumer")
+    return consumer.session, consumer.value
+
+
+def _unmatched() -> JmsError:
+    return illegal_state("unmatched acknowledgement: the consumer no longer holds the message")

@@ -1,0 +1,109 @@
+"""Splits the received bytes of a connection into frames."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.encoding import INT
+from node.protocols.activemq.openwire.errors import MalformedFrame
+from node.protocols.activemq.openwire.negotiation import ANNOUNCED_FRAME_BYTES_MAX
+from node.protocols.connection.intake import Intake
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
+
+LOGIN_FRAME_BYTES_MAX = 32 << 10
+COMMAND_FRAME_BYTES_MAX = 128 << 10
+MESSAGE_FRAME_BYTES_MAX = 17 << 20  # The largest record has 16 MiB.
+MESSAGE_TYPES = range(c.WireMessage.TYPE, c.BlobMessage.TYPE + 1)
+# This much of a skipped message is read, to learn its producer and its transaction.
+_SKIPPED_HEAD_BYTES = 64 << 10
+# After this much work, a connection lets others have a turn. A small frame counts 1.
+_WORK_PER_TURN = 1_024
+BYTES_PER_WORK = 1_024
+
+
+class FrameInput:
+    """Passes each frame, without its size, to `take`.
+
+    A message that is too large to keep is skipped, and its beginning and size go to `refuse`.
+    """
+
+    def __init__(self, take: Callable[[bytes], None], refuse: Callable[[bytes, int], None]) -> None:
+        self.is_trusted = False
+        self.work_left = _WORK_PER_TURN  # A handler subtracts from this after costly work.
+        self._take, self._refuse = take, refuse
+        self._data, self._at = b"", 0
+        self._later = bytearray()  # These follow `_data`, and are joined to it once they suffice.
+        self._needed = self._reserved = self._skipping = 0
+
+    @property
+    def size(self) -> int:
+        return len(self._data) + len(self._later)
+
+    def feed(self, data: bytes) -> None:
+        if self._skipping:
+            data, self._skipping = data[self._skipping :], max(self._skipping - len(data), 0)
+        if self._data or self._later:
+            self._later += data
+        else:
+            self._data = data
+
+    def clear(self) -> None:
+        self._data, self._at, self._later, self._needed = b"", 0, bytearray(), 0
+
+    def advance(self, intake: Intake) -> bool:
+        """Takes frames until the intake is stopped. Returns whether it wants another turn.
+
+        Raises MalformedFrame, after which the rest of the input has no meaning.
+        """
+        if intake.is_stopped or len(self._data) - self._at + len(self._later) < self._needed:
+            return False
+        if self._later:
+            self._data, self._at = self._data[self._at :] + self._later, 0
+            self._later = bytearray()
+        if self._reserved:
+            intake.release(self._reserved)
+        data, self._needed, self._reserved = self._data, 0, 0
+        at = self._take_frames(data, self._at, intake)
+        if self._data is data:  # Otherwise a handler has cleared the input.
+            is_exhausted = self._needed or at == len(data)
+            self._data, self._at = (data[at:], 0) if is_exhausted else (data, at)
+        if self.work_left > 0:
+            return False
+        self.work_left = _WORK_PER_TURN
+        return True
+
+    def _take_frames(self, data: bytes, at: int, intake: Intake) -> int:
+        unpack, take, end = INT.unpack_from, self._take, len(data)
+        while at < end and self.work_left > 0 and not intake.is_stopped:
+            start = at + 4
+            if start >= end:
+                self._needed = 5
+                break
+            (size,) = unpack(data, at)
+            stop = start + size
+            if not 0 < size <= LOGIN_FRAME_BYTES_MAX and self._is_skipped(size, data[start]):
+                if end - start < _SKIPPED_HEAD_BYTES:
+                    self._needed = 4 + _SKIPPED_HEAD_BYTES
+                    break
+                at, self._skipping = min(stop, end), max(stop - end, 0)
+                self._refuse(data[start : start + _SKIPPED_HEAD_BYTES], size)
+                continue
+            if stop > end:
+                self._needed = 4 + size
+                if size > LARGE_BODY_BYTES:
+                    self._reserved = size
+                    intake.reserve(size)
+                break
+            at = stop
+            self.work_left -= 1 + size // BYTES_PER_WORK
+            take(data[start:stop])
+        return at
+
+    def _is_skipped(self, size: int, kind: int) -> bool:
+        size_max = COMMAND_FRAME_BYTES_MAX if self.is_trusted else LOGIN_FRAME_BYTES_MAX
+        if self.is_trusted and kind in MESSAGE_TYPES:
+            size_max = ANNOUNCED_FRAME_BYTES_MAX
+        if not 0 < size <= size_max:
+            raise MalformedFrame(f"a frame has {size} bytes, and the limit is {size_max}")
+        return size > MESSAGE_FRAME_BYTES_MAX

@@ -1,0 +1,52 @@
+"""Converts between UTF-8 and the modified UTF-8 of Java's DataOutput.
+
+Java writes U+0000 as two bytes, and a character beyond U+FFFF as two surrogates of three bytes
+each. A Java string may also hold half of such a pair, which is kept as its three bytes.
+"""
+
+from __future__ import annotations
+
+import re
+
+_NUL = b"\xc0\x80"
+_SURROGATE = re.compile(rb"\xed[\xa0-\xbf]")
+_FOUR_BYTES = re.compile(rb"[\xf0-\xf4]")
+
+
+def decode_java(data: bytes) -> str:
+    """Accepts standard UTF-8 too, which clients in other languages send. Raises ValueError."""
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        halves = data.replace(_NUL, b"\0").decode(errors="surrogatepass")
+        return halves.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "surrogatepass")
+
+
+def encode_java(text: str) -> bytes:
+    data = text.encode(errors="surrogatepass")
+    if not text.isascii() and _FOUR_BYTES.search(data):
+        # Widening each UTF-16 unit to UTF-32 keeps the decoder from joining the pairs.
+        units = text.encode("utf-16-le", "surrogatepass")
+        wide = bytearray(2 * len(units))
+        wide[0::4], wide[1::4] = units[0::2], units[1::2]
+        data = wide.decode("utf-32-le", "surrogatepass").encode(errors="surrogatepass")
+    return data.replace(b"\0", _NUL)
+
+
+def to_utf8(data: bytes) -> bytes:
+    """Raises ValueError."""
+    if data.isascii():
+        return data
+    text = decode_java(data)
+    return text.encode(errors="surrogatepass") if _NUL in data or _SURROGATE.search(data) else data
+
+
+def from_utf8(data: bytes) -> bytes:
+    """Replaces invalid bytes, for which a Java client would refuse the whole text."""
+    if data.isascii():
+        return data.replace(b"\0", _NUL)
+    try:
+        text = data.decode(errors="surrogatepass")
+    except UnicodeDecodeError:
+        text = data.decode(errors="replace")
+    return encode_java(text)

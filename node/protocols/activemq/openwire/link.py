@@ -1,0 +1,55 @@
+"""Describes a connection to the parts that execute its commands."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, Protocol
+
+from cluster.tasks import TaskGroup
+from node.api.connections import ClientActivity
+from node.protocols.activemq.openwire.errors import JmsError
+from node.protocols.connection.output import Output
+
+# This is the id of a command that wants a response, or None for one that does not.
+Asked = int | None
+
+
+class Peer(NamedTuple):
+    """Holds what a client has said about itself."""
+
+    connection_id: str
+    client_id: str
+    fails_over: bool  # It reconnects by itself, and repeats what has not been answered.
+    has_reconnected: bool
+
+
+class Link(Protocol):
+    """Is implemented by `OpenWireConnection`."""
+
+    output: Output
+    activity: ClientActivity
+    since_ms: int
+
+    @property
+    def is_writable(self) -> bool: ...
+
+    @property
+    def tasks(self) -> TaskGroup: ...
+
+    def answer(self, asked: Asked, error: JmsError | None = None) -> None:
+        """Responds. The error of a command that wants no response goes to the ExceptionListener."""
+
+    def fail(self, asked: Asked, error: JmsError) -> None:
+        """Answers, unless the error is transient and a disconnect makes the client try again."""
+
+    def hang_up(self, why: str) -> None:
+        """Takes no more commands, and closes when the accepted ones have been answered."""
+
+    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+        """Takes no further command until the work has ended, and then answers."""
+
+    def run_beside(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+        """Answers when the work has ended, and takes further commands meanwhile."""
+
+    def charge(self, work: int) -> None:
+        """Shortens the connection's turn by the cost of this many small frames."""

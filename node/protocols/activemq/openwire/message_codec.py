@@ -1,0 +1,272 @@
+"""Reads messages and acknowledgements, and writes dispatches, without the general codec.
+
+The frames of one producer or consumer begin with the same identifiers. Such a head is decoded
+once, and afterwards recognized by its bytes.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from functools import lru_cache
+from struct import Struct
+from typing import Generic, NamedTuple, TypeVar
+
+from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.addresses import destination_bytes, destination_of
+from node.protocols.activemq.openwire.bodies import BODY_TYPES, content_of
+from node.protocols.activemq.openwire.command_codec import (
+    decode_frame,
+    read_nested,
+    read_throwable,
+    write_nested,
+)
+from node.protocols.activemq.openwire.encoding import (
+    INT,
+    LONG,
+    NULL,
+    WireReader,
+    write_byte_array,
+    write_text,
+)
+from node.protocols.activemq.openwire.errors import MalformedFrame
+from node.protocols.activemq.openwire.primitive_maps import write_map
+
+COMMAND_HEAD = Struct(">xi?")  # the type, the command's id, and whether it wants a response
+_HEAD_AT = COMMAND_HEAD.size
+_HEADS_MAX, _HEAD_BYTES_MAX, _HEAD_SIZES_MAX = 128, 1_024, 4
+_DELIVERY = Struct(">?qb")  # persistence, expiration and priority
+_LONG_MAX = (1 << 63) - 1
+_ID_START, _PRODUCER_START = b"\x01\x6e", b"\x01\x7b\x01"
+_WIRE_TYPES = {body_type: bytes([1, number]) for number, body_type in BODY_TYPES.items()}
+# The fields from `structure` on have this size if none of them is present, and most never are.
+_PLAIN_TAIL_BYTES = 37
+_PLAIN_TAIL = Struct(">H?4xB8xB2xB17x")
+_NO_COMMAND = bytes(5)
+_AFTER_USER = bytes(20)
+_DISPATCH_HEAD = Struct(">ib5x")
+
+H = TypeVar("H")
+
+
+class HeadCache(Generic[H]):
+    """Remembers decoded heads. No head is the beginning of another, so equal bytes suffice."""
+
+    def __init__(self, decode: Callable[[WireReader], H]) -> None:
+        self._decode = decode
+        self._heads: dict[bytes, H] = {}
+        self._ends: list[int] = []
+
+    def read(self, frame: bytes) -> tuple[H, int]:
+        """Returns the head and where it ends. Raises MalformedFrame."""
+        for end in self._ends:
+            if (head := self._heads.get(frame[_HEAD_AT:end])) is not None and end <= len(frame):
+                return head, end
+        reader = WireReader(frame, _HEAD_AT)
+        head, end = self._decode(reader), reader.at
+        if end <= _HEAD_BYTES_MAX:
+            if len(self._heads) >= _HEADS_MAX:
+                self._heads.clear()
+            self._heads[frame[_HEAD_AT:end]] = head
+            if end not in self._ends:
+                self._ends = [end, *self._ends[: _HEAD_SIZES_MAX - 1]]
+        return head, end
+
+
+# --- messages
+
+
+class MessageHead(NamedTuple):
+    producer: c.ProducerId | None
+    destination: Destination | None
+    transaction: c.TransactionId | None
+    original_destination: Destination | None
+    id_prefix: str
+
+
+def read_message_head(reader: WireReader) -> MessageHead:
+    """Reads up to the sequence number of the message id."""
+    producer = read_nested(reader, c.ProducerId)
+    destination = destination_of(read_nested(reader, c.WireDestination))
+    transaction = read_nested(reader, c.TransactionId)
+    original = destination_of(read_nested(reader, c.WireDestination))
+    if reader.take(2) != _ID_START:
+        raise MalformedFrame("a message has no id")
+    reader.text()
+    if (origin := read_nested(reader, c.ProducerId)) is None:
+        raise MalformedFrame("a message id has no producer")
+    prefix = f"{origin.connection}:{origin.session}:{origin.value}:"
+    return MessageHead(producer, destination, transaction, original, prefix)
+
+
+def read_message(
+    frame: bytes, head: MessageHead, at: int, destination: Destination
+) -> tuple[Message, bytes | None, bytes | None, bool]:
+    """Returns a message without body and properties, its content, its encoded properties, and
+    whether the content is compressed. Raises MalformedFrame."""
+    message = Message(destination, None, BODY_TYPES[frame[0]])
+    message.original_destination = head.original_destination
+    reader = WireReader(frame, at + 16)
+    try:
+        message.message_id = f"{head.id_prefix}{LONG.unpack_from(frame, at)[0]}"
+        if frame.startswith(b"\0\0\0\0\0\0\0", reader.at):
+            at = reader.at + 7
+        else:
+            read_nested(reader, c.TransactionId)
+            message.group_id, message.group_sequence = reader.text(), reader.number(INT)
+            message.correlation_id, at = reader.text(), reader.at
+        delivery = _DELIVERY.unpack_from(frame, at)
+        message.is_persistent, message.expires_at_ms, message.priority = delivery
+        if frame[at + 10]:
+            reader.at = at + 10
+            message.reply_to = destination_of(read_nested(reader, c.WireDestination))
+            at = reader.at
+        else:
+            at += 11
+        (message.timestamp_ms,) = LONG.unpack_from(frame, at)
+        reader.at = at + 9
+        if frame[at + 8]:
+            message.type = reader.utf()
+    except (struct.error, IndexError):
+        raise MalformedFrame("a message ends early") from None
+    content, properties = reader.byte_array(), reader.byte_array()
+    if len(frame) - reader.at == _PLAIN_TAIL_BYTES:
+        nested, is_compressed, path, user, cluster = _PLAIN_TAIL.unpack_from(frame, reader.at)
+        if not (nested or path or user or cluster):
+            return message, content, properties, is_compressed
+    whole = decode_frame(frame)
+    assert isinstance(whole, c.WireMessage)
+    message.user_id = whole.user_id
+    return message, content, properties, whole.is_compressed
+
+
+# --- dispatches
+
+
+def wire_identity(message_id: str, tag: int) -> tuple[bytes, bytes]:
+    """Returns the text of a MessageId, and its producer and sequence, all encoded.
+
+    A client that fails over rejects a second message with the same producer and sequence. An id
+    from another protocol need not be unique, so it is only shown, and the tag identifies it.
+    """
+    prefix, _, sequence = message_id.rpartition(":")
+    producer = _producer_bytes(prefix) if len(prefix) <= _HEAD_BYTES_MAX else None
+    if producer is not None and (number := _long_of(sequence)) is not None:
+        return NULL, producer + LONG.pack(number)
+    return write_text(message_id), write_nested(c.ProducerId("quorumq", tag)) + LONG.pack(1)
+
+
+@lru_cache(maxsize=1_024)
+def _producer_bytes(prefix: str) -> bytes | None:
+    connection, *numbers = prefix.rsplit(":", 2)
+    if len(numbers) < 2:
+        return None
+    session, value = map(_long_of, numbers)
+    if session is None or value is None:
+        return None
+    return write_nested(c.ProducerId(connection, value, session))
+
+
+def _long_of(text: str) -> int | None:
+    """Accepts only what the client would print in the same way."""
+    if len(text) > 19 or not text.isdecimal():
+        return None
+    number = int(text)
+    return number if number <= _LONG_MAX and str(number) == text else None
+
+
+def dispatch_frame(
+    consumer: bytes,
+    message: Message,
+    message_id: tuple[bytes, bytes],
+    tag: int,
+    redeliveries: int,
+    structure: bytes = NULL,
+) -> bytes:
+    """Takes the encoded ConsumerId. The tag becomes the broker's sequence number in the id."""
+    destination = destination_bytes(message.destination)
+    content, is_compressed = content_of(message)
+    text, identity = message_id
+    count = INT.pack(redeliveries)
+    original, reply_to = message.original_destination, message.reply_to
+    group_id, correlation_id = message.group_id, message.correlation_id
+    rest = b"".join(
+        (
+            consumer,
+            destination,
+            _WIRE_TYPES[message.body_type],
+            _NO_COMMAND,
+            identity[:-8],
+            destination,
+            NULL,
+            NULL if original is None else destination_bytes(original),
+            _ID_START,
+            text,
+            identity,
+            LONG.pack(tag),
+            NULL,
+            NULL if group_id is None else write_text(group_id),
+            INT.pack(message.group_sequence),
+            NULL if correlation_id is None else write_text(correlation_id),
+            _DELIVERY.pack(message.is_persistent, message.expires_at_ms, message.priority),
+            NULL if reply_to is None else destination_bytes(reply_to),
+            LONG.pack(message.timestamp_ms),
+            NULL if message.type is None else write_text(message.type),
+            write_byte_array(content),
+            write_byte_array(write_map(message.properties)) if message.properties else NULL,
+            structure,
+            b"\0\1" if is_compressed else b"\0\0",
+            count,
+            b"\0\0\0\0\0\0\0\0\0",
+            NULL if message.user_id is None else write_text(message.user_id),
+            _AFTER_USER,
+            count,
+        )
+    )
+    return _DISPATCH_HEAD.pack(len(rest) + 6, c.MessageDispatch.TYPE) + rest
+
+
+# --- acknowledgements
+
+
+class AckHead(NamedTuple):
+    transaction: c.TransactionId | None
+    consumer: c.ConsumerId | None
+
+
+# This holds a message's tag, and its producer and sequence as `wire_identity` encodes them.
+Mention = tuple[int, bytes]
+
+
+def read_ack_head(reader: WireReader) -> AckHead:
+    read_nested(reader, c.WireDestination)
+    return AckHead(read_nested(reader, c.TransactionId), read_nested(reader, c.ConsumerId))
+
+
+def read_ack(frame: bytes, at: int) -> tuple[int, Mention | None, Mention | None, int, str]:
+    """Returns the type, the first and last message, their count, and the cause of a poisoning.
+
+    Raises MalformedFrame.
+    """
+    try:
+        ack_type = frame[at]
+        first, at = _read_mention(frame, at + 1)
+        last, at = _read_mention(frame, at)
+        (count,) = INT.unpack_from(frame, at)
+        has_cause = frame[at + 4]
+    except (struct.error, IndexError):
+        raise MalformedFrame("an acknowledgement ends early") from None
+    cause = read_throwable(WireReader(frame, at + 4)) if has_cause else None
+    return ack_type, first, last, count, f"{cause.class_name}: {cause.message}" if cause else ""
+
+
+def _read_mention(frame: bytes, at: int) -> tuple[Mention | None, int]:
+    if not frame[at]:
+        return None, at + 1
+    start = at + 5 + (frame[at + 3] << 8 | frame[at + 4]) if frame[at + 2] else at + 3
+    if frame[at + 1] != c.MessageId.TYPE or not frame.startswith(_PRODUCER_START, start):
+        raise MalformedFrame("an acknowledgement has an invalid message id")
+    end = start + 29 + (frame[start + 3] << 8 | frame[start + 4])
+    return (LONG.unpack_from(frame, end)[0], frame[start:end]), end + 8

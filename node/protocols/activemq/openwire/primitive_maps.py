@@ -1,0 +1,140 @@
+"""Reads and writes the typed maps that hold message properties and the options of a wire format."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from struct import Struct
+from typing import Any
+
+from node.filters.java_values import (
+    JavaByte,
+    JavaChar,
+    JavaFloat,
+    JavaInt,
+    JavaShort,
+    PropertyValue,
+)
+from node.protocols.activemq.destinations.message import Nested
+from node.protocols.activemq.openwire.encoding import (
+    BOOL,
+    BYTE,
+    INT,
+    LONG,
+    SHORT,
+    USHORT,
+    WireReader,
+    utf_bytes,
+)
+from node.protocols.activemq.openwire.errors import MalformedFrame
+
+PROPERTIES_BYTES_MAX = 1 << 20
+VALUES_MAX = 10_000  # This includes the elements of nested maps and lists.
+NESTING_MAX = 16
+
+_NULL, _CHAR, _STRING, _BYTES, _MAP, _LIST, _BIG_STRING = 0, 3, 9, 10, 11, 12, 13
+_NUMBERS: dict[int, tuple[Struct, type]] = {
+    1: (BOOL, bool),
+    2: (BYTE, JavaByte),
+    4: (SHORT, JavaShort),
+    5: (INT, JavaInt),
+    6: (LONG, int),
+    7: (Struct(">d"), float),
+    8: (Struct(">f"), JavaFloat),
+}
+_TAGS = {kind: (bytes([tag]), layout) for tag, (layout, kind) in _NUMBERS.items()}
+_SHORT_STRING_BYTES_MAX = 8_190
+
+
+class _MapReader(WireReader):
+    __slots__ = ("values_left",)
+
+    def __init__(self, data: bytes) -> None:
+        super().__init__(data)
+        self.values_left = VALUES_MAX
+
+    def count(self) -> int:
+        """A null map has the count -1."""
+        count: int = max(self.number(INT), 0)
+        self.values_left -= count
+        if self.values_left < 0:
+            raise MalformedFrame(f"a map has more than {VALUES_MAX} values")
+        return count
+
+    def scalar(self, tag: int) -> PropertyValue:
+        if tag == _STRING:
+            return self.utf()
+        if (number := _NUMBERS.get(tag)) is not None:
+            value: PropertyValue = number[1](self.number(number[0]))
+            return value
+        if tag == _BIG_STRING:
+            return self.utf(INT)
+        if tag == _BYTES:
+            return self.take(self.number(INT))
+        if tag == _CHAR:
+            return JavaChar(chr(self.number(USHORT)))
+        if tag != _NULL:
+            raise MalformedFrame(f"a value has the unknown type {tag}")
+        return None
+
+    def skip_collection(self, tag: int, depth: int) -> None:
+        if depth > NESTING_MAX:
+            raise MalformedFrame(f"maps and lists are nested more than {NESTING_MAX} deep")
+        for _ in range(self.count()):
+            if tag == _MAP:
+                self.utf()
+            if (inner := self.take(1)[0]) in (_MAP, _LIST):
+                self.skip_collection(inner, depth + 1)
+            else:
+                self.scalar(inner)
+
+
+def read_map(data: bytes) -> dict[str, PropertyValue]:
+    """Leaves a nested map or list encoded. Raises MalformedFrame."""
+    if len(data) > PROPERTIES_BYTES_MAX:
+        raise MalformedFrame(f"a map exceeds {PROPERTIES_BYTES_MAX} bytes")
+    reader = _MapReader(data)
+    values: dict[str, PropertyValue] = {}
+    for _ in range(reader.count()):
+        name, start, tag = reader.utf(), reader.at, reader.take(1)[0]
+        if tag in (_MAP, _LIST):
+            reader.skip_collection(tag, 1)
+            values[name] = Nested(data[start : reader.at])
+        else:
+            values[name] = reader.scalar(tag)
+    return values
+
+
+def write_map(values: Mapping[str, PropertyValue]) -> bytes:
+    parts = [INT.pack(len(values))]
+    for name, value in values.items():
+        encoded = utf_bytes(name)
+        parts += USHORT.pack(len(encoded)), encoded, _value_bytes(value)
+    return b"".join(parts)
+
+
+def _is_collection(data: bytes) -> bool:
+    """Any producer may have written a stored value."""
+    reader = _MapReader(data)
+    try:
+        if (tag := reader.take(1)[0]) not in (_MAP, _LIST):
+            return False
+        reader.skip_collection(tag, 1)
+    except MalformedFrame:
+        return False
+    return reader.at == len(data)
+
+
+def _value_bytes(value: Any) -> bytes:
+    if (number := _TAGS.get(type(value))) is not None:
+        return number[0] + number[1].pack(value)
+    if type(value) is JavaChar:
+        return b"\x03" + USHORT.pack(ord(value))
+    if isinstance(value, str):
+        # Unlike every other string, the Java client decodes this one as standard UTF-8.
+        data = value.encode(errors="surrogatepass")
+        if len(data) <= _SHORT_STRING_BYTES_MAX:
+            return b"\x09" + USHORT.pack(len(data)) + data
+        return b"\x0d" + INT.pack(len(data)) + data
+    if type(value) is Nested and _is_collection(value):
+        return value
+    return b"\0" if value is None else b"\x0a" + INT.pack(len(value)) + value
