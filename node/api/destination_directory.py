@@ -96,6 +96,10 @@ class DestinationDirectory:
         catalog = self._catalog
         return catalog.numbers.next_topic, catalog.topic_count, catalog.subscription_changes
 
+    @property
+    def last_topic_number(self) -> int:
+        return self._catalog.numbers.next_topic - 1
+
     def queue(self, namespace: str, name: str) -> NamedQueue | None:
         return self._queues.get(f"{namespace}/{escape(name)}")
 

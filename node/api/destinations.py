@@ -8,13 +8,14 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from cluster import features
-from node.admin.topics import AdminTopics
+from node.admin.service import AdminService
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change
 from node.api.context import RequestContext
 from node.api.destination_directory import (
     ATTRIBUTE,
     DEAD_LETTER_QUEUE,
+    DIRECT_SUFFIX,
     DURABLE_PREFIX,
     QUEUE_SUFFIX,
     DestinationDirectory,
@@ -22,7 +23,10 @@ from node.api.destination_directory import (
     is_pattern,
     subscriber_of,
 )
-from node.api.rules import CREATE_TOPIC, denied
+from node.api.following import FollowingApi
+from node.queues.following.readers import TopicReaders
+from node.api.rules import CREATE_TOPIC, AccessRule, denied, missing_right
+from node.api.named_queues import NamedQueueApi
 from node.auth.permissions import Action, Permission
 from node.consume.queue.config import subscription_config_of
 from node.metadata.partition_router import PartitionRouter
@@ -35,6 +39,7 @@ from node.queues.handle import QueueHandle
 from node.queues.replicated.directory import NamedQueue
 from node.queues.service import NamedQueues
 from node.queues.spec import QueueSpec
+from node.queues.transient.directory import reply_target
 from node.queues.transient.owner import QueueLocked, QueueOwner
 from node.queues.transient.queue import ExclusiveQueue
 from node.records.ingest import BYTES_LIMIT, PRIORITY_MAX
@@ -47,7 +52,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import Earliest, StartPosition
 from quorumq.v1.queues_pb2 import DeleteQueueRequest, QueueConfig
 
-__all__ = ["DestinationApi", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
+__all__ = ["DestinationApi", "ExclusiveQueue", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
 
 T = TypeVar("T")
 
@@ -65,7 +70,7 @@ class SendTarget(NamedTuple):
     """Says how the messages of one destination are stored, until the catalog changes."""
 
     route: Route
-    resource: str  # as ACL entries name it
+    resource: str  # as ACL entries name it; empty for a reply address of AMQP
     is_replicated: bool
     takes_dedup_ids: bool
 
@@ -89,19 +94,26 @@ class DestinationApi:
         queues: NamedQueues,
         routing: RoutingCore,
         router: PartitionRouter,
-        topics: AdminTopics,
+        admin: AdminService,
+        readers: TopicReaders,
         admission: Admission,
         on_change: Callable[[Callable[[object], None]], None],
     ) -> None:
         self.directory = DestinationDirectory(
             router.catalog, queues.declarations.directory, queues.transient.directory
         )
+        self.follow = FollowingApi(readers, admin.partitions, admission).follow
         self._queues = queues
         self._routing = routing
         self._router = router
         self._catalog = router.catalog
         self._admission = admission
-        self._create_topic = admission.change("CreateTopic", topics.create_topic, CREATE_TOPIC)
+        self._create_topic = admission.change("CreateTopic", admin.topics.create_topic, CREATE_TOPIC)
+        self._delete_topic = admission.change(
+            "DeleteTopic", self._delete_unused_topic, AccessRule(Action.DELETE, "name")
+        )
+        self._topics = admin.topics
+        self._named = NamedQueueApi(queues, admission)
         self._watchers: dict[Callable[[], None], None] = {}
         self._is_change_due = False
         on_change(self._changed)
@@ -133,6 +145,13 @@ class DestinationApi:
     def may_consume(self, topic: str, subscription: str | None, context: RequestContext) -> bool:
         return self._allows(context, Permission(Action.CONSUME, topic, subscription))
 
+    def require_consuming(self, queue: NamedQueue, context: RequestContext) -> None:
+        needed = Permission(Action.CONSUME, queue.topic, queue.subscription)
+        if not self._allows(context, needed):
+            refused = missing_right(context, needed)
+            self._admission.record_denial("BrowseRecords", context, refused)
+            raise refused
+
     # --- sending ---------------------------------------------------------------------------------
 
     def queue_target(self, namespace: str, name: str) -> SendTarget | None:
@@ -141,10 +160,11 @@ class DestinationApi:
             topic = self._catalog.topic_by_id(queue.topic_id)
             is_ready = not queue.is_opening and not self._lacks_dead_letter_queue(namespace, queue)
             return self._topic_target(namespace, topic) if topic and is_ready else None
-        if (target := self.directory.exclusive(namespace, name)) is None:
+        if (target := reply_target(name) or self.directory.exclusive(namespace, name)) is None:
             return None
-        route = self._route(namespace, RoutedQueue(name, target.key, target=target))
-        return SendTarget(route, target.key, is_replicated=False, takes_dedup_ids=False)
+        resource = "" if target.is_mailbox else target.key
+        route = self._route(namespace, RoutedQueue(name, resource, target=target))
+        return SendTarget(route, resource, is_replicated=False, takes_dedup_ids=False)
 
     def topic_target(self, namespace: str, name: str, *, is_open: bool) -> SendTarget | None:
         """Returns None if `open_topic` has work left, unless it has just been called."""
@@ -218,11 +238,31 @@ class DestinationApi:
                 context,
                 partial(self._declare, subscriber.name, spec, context),
             )
-        if (stored := subscriber_of(queue)) is not None and stored.has_members:
-            for name, member in self.directory.members(context.namespace, stored).items():
-                if member is None or member.is_opening:
-                    await self._add_member(queue, stored, name, context)
+        await self.add_members(subscriber.name, context)
         return queue
+
+    async def add_members(self, name: str, context: RequestContext) -> None:
+        """Gives an existing subscriber a queue on each matching topic that has none yet."""
+        queue = self.directory.queue(context.namespace, name)
+        if queue is not None and (stored := subscriber_of(queue)) and stored.has_members:
+            for topic, member in self.directory.members(context.namespace, stored).items():
+                if member is None or member.is_opening:
+                    await self._add_member(queue, stored, topic, context)
+
+    async def delete_queue(self, name: str, context: RequestContext) -> None:
+        """Needs `admin`, and fails with OPERATION_CONFLICT if the queue has a consumer."""
+        queue = await self.find_queue(name, context)
+        is_shared = queue is not None and subscriber_of(queue) is not None
+        for one in (name, name + DIRECT_SUFFIX) if is_shared else (name,):
+            await self._named.delete_queue(DeleteQueueRequest(name=one, if_unused=True), context)
+
+    async def delete_topic(self, name: str, context: RequestContext) -> None:
+        """Needs `delete`, and fails with OPERATION_CONFLICT if the topic has a subscription."""
+        await self.catch_up(context, is_thorough=True)
+        if (topic := self.directory.topic(context.namespace, name)) is not None:
+            request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
+            await self._delete_topic(request, context)
+            await self._routing.barrier.spread()
 
     async def delete_subscriber(self, subscriber: Subscriber, context: RequestContext) -> None:
         """Fails with OPERATION_CONFLICT if one of its queues has a consumer."""
@@ -358,6 +398,14 @@ class DestinationApi:
                 if refused.reason != "ALREADY_EXISTS":
                     raise
         raise RequestRefused("OPERATION_CONFLICT", f"topic {name} cannot be created")
+
+    async def _delete_unused_topic(
+        self, request: pb.DeleteTopicRequest, context: RequestContext
+    ) -> pb.DeleteTopicResponse:
+        topic = self._catalog.topic_by_id(request.topic_id)
+        if topic is not None and self._catalog.subscriptions_of(topic.number):
+            raise RequestRefused("OPERATION_CONFLICT", f"topic {topic.name} has subscriptions")
+        return await self._topics.delete_topic(request, context)
 
     async def _add_member(
         self, queue: NamedQueue, subscriber: Subscriber, name: str, context: RequestContext

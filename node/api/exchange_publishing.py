@@ -152,14 +152,15 @@ class ExchangePublisher:
         False, `admit` has to decide."""
         if not self._is_current() or self._ticket.revocation is not None:
             return False
-        return self._context.authorizer is None or self._context.has(_sending_right(resource))
+        is_free = self._context.authorizer is None or not resource
+        return is_free or self._context.has(_sending_right(resource))
 
     async def admit(self, resource: str) -> None:
         """Raises RequestRefused unless the caller may send to the topic or queue."""
         if self._ticket.revocation is not None:
             raise RequestRefused.from_error(self._ticket.revocation.error)
         with AS_REFUSALS:
-            needed = (_sending_right(resource),)
+            needed = (_sending_right(resource),) if resource else ()
             await self._admission.authorize(self._ticket, None, lambda *_: needed)
             self._ticket.permissions.clear()
 

@@ -2,27 +2,92 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 from collections.abc import Awaitable, Callable, Hashable, Iterator
+from contextlib import suppress
+from functools import partial
 
 from node.api.connections import ConsumerState
-from node.protocols.activemq.destinations.destination import Destination
-from node.protocols.activemq.destinations.errors import DestinationError
+from node.api.context import RequestContext
+from node.api.destination_directory import Subscriber, subscriber_of
+from node.api.named_queues import QueueLocked
+from node.filters.selector import Selector, SelectorError, compile_selector
+from node.protocols.activemq.destinations import committing, management
+from node.protocols.activemq.destinations.destination import Destination, Kind
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.naming import (
+    CLIENT_ID_PREFIX,
+    SCHEDULER,
+    durable_queue,
+    members_of,
+)
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
+from node.protocols.activemq.destinations.parts import ClientParts, as_errors
+from node.protocols.activemq.destinations.sending import Sender, SendListener
+from node.protocols.activemq.destinations.settling import Settlements
+from node.protocols.activemq.destinations.subscribing import Subscribing
 from node.protocols.activemq.destinations.subscription import Subscription
+from node.protocols.activemq.destinations.targets import SendTargets
+from node.protocols.activemq.destinations.temporaries import (
+    OwnTemporaries,
+    TemporaryListener,
+    TemporaryWatch,
+)
+from node.protocols.activemq.destinations.transactions import OpenTransactions, TransactionBudget
+from node.rpc.errors import RequestRefused
 
-SendListener = Callable[[DestinationError | None], None]
+__all__ = ["Client", "SendListener"]
+
+SUBSCRIPTIONS_MAX = 10_000  # of one connection
+ID_BYTES_MAX = 200  # of a client id, and of a durable subscription's name
+_CLOSE_S = 2.0
+# Tags begin at the time multiplied by this, so those of a client's earlier connection are lower.
+_TAGS_PER_MS = 1 << 20
 
 
 class Client:
     """Serves one connection until `close`. Its methods raise DestinationError.
 
-    The adapter awaits each call before it makes the next, except for `flush` and `drain`.
+    The adapter awaits each call before it makes the next, except for `flush`, `commit` and `drain`.
     """
+
+    def __init__(
+        self,
+        parts: ClientParts,
+        targets: SendTargets,
+        budget: TransactionBudget,
+        watch: TemporaryWatch,
+    ) -> None:
+        self._parts = parts
+        self._api = parts.api.destinations
+        self._sender = Sender(parts, targets)
+        self._settlements = Settlements(parts, self._sender.store_dead_letters)
+        self._transactions = OpenTransactions(budget)
+        self._temporaries = OwnTemporaries(parts)
+        self._watch = watch
+        self._watchers: dict[Callable[[], None], None] = {}
+        self._subscriptions: dict[Subscription, None] = {}
+        self._durables: dict[str, None] = {}  # the names that have a consumer
+        self._tags = itertools.count(parts.api.wall_ms() * _TAGS_PER_MS)
+        self._client_id = ""
 
     async def claim_client_id(self, client_id: str) -> None:
         """Fails if another connection has the id. One with the same connection id loses it."""
-        raise NotImplementedError
+        _check_id(client_id, "a client id", Problem.INVALID_CLIENT_ID)
+        if self._client_id not in ("", client_id):
+            raise DestinationError(Problem.ILLEGAL_STATE, "the connection has a client id already")
+        hold = partial(self._api.hold, CLIENT_ID_PREFIX + client_id, self._parts.owner)
+        with as_errors():
+            try:
+                await self._parts.patiently(partial(hold, takes_messages=False))
+            except QueueLocked:
+                text = f"Client: {client_id} already connected"
+                raise DestinationError(Problem.INVALID_CLIENT_ID, text) from None
+        self._client_id = client_id
+
+    # --- sending ---------------------------------------------------------------------------------
 
     def send(
         self,
@@ -38,66 +103,222 @@ class Client:
         on a quorum, or buffered in its transaction. With `may_be_repeated`, a second message with
         the same id is not stored.
         """
-        raise NotImplementedError
+        if message.destination.name == SCHEDULER:
+            return self._manage(message, done)
+        try:
+            within = None if transaction is None else self._transactions.get(transaction)
+        except DestinationError as error:
+            done(error)
+            return None
+        return self._sender.send(message, done, within, may_be_repeated)
 
     def flush(self) -> Awaitable[None] | None:
-        """Waits until earlier sends are answered and earlier settlements are durable.
+        """Waits until earlier sends are answered, and earlier settlements and closings are durable.
 
         Raises ACKNOWLEDGEMENT_LOST if one of those settlements came too late.
         """
-        raise NotImplementedError
+        sent, settled = self._sender.progress.so_far(), self._settlements.flush()
+        return sent if settled is None else _flushed(sent, settled)
 
     async def prepare_producer(self, destination: Destination) -> None:
         """Creates a destination if necessary, and checks the right to send to it."""
-        raise NotImplementedError
+        await self._sender.prepare(destination)
+
+    async def _manage(self, request: Message, done: SendListener) -> None:
+        failures: list[DestinationError | None] = []
+
+        def note(failure: DestinationError | None) -> None:
+            if failure is not None and not failures:
+                failures.append(failure)
+
+        async def send(message: Message) -> None:
+            if (waiting := self._sender.send(message, note, None, False)) is not None:
+                await waiting
+
+        try:
+            with as_errors():
+                await self._sent()  # The request covers the messages before it.
+                await management.manage(request, self._parts, send)
+                await self._sent()
+        except DestinationError as error:
+            note(error)
+        done(failures[0] if failures else None)
+
+    async def _sent(self) -> None:
+        if (earlier := self._sender.progress.so_far()) is not None:
+            await earlier
+
+    # --- consuming -------------------------------------------------------------------------------
 
     async def subscribe(self, options: SubscribeOptions, receiver: Receiver) -> Subscription:
         """Returns once the consumer misses no later message. Advisory topics deliver nothing."""
-        raise NotImplementedError
+        if len(self._subscriptions) >= SUBSCRIPTIONS_MAX:
+            text = f"a connection may have {SUBSCRIPTIONS_MAX} consumers"
+            raise DestinationError(Problem.RESOURCE_LIMIT, text)
+        selector = _compiled(options.selector)
+        durable = self._durable(options, selector) if options.durable_name else None
+        subscription = Subscription(
+            options, receiver, self._parts, self._settlements, self._transactions, self._tags
+        )
+        self._subscriptions[subscription] = None
+        subscription.on_close.append(partial(self._subscriptions.pop, subscription))
+        try:
+            with as_errors():
+                if durable is not None:
+                    self._durables[options.durable_name] = None
+                    subscription.on_stop.append(partial(self._durables.pop, options.durable_name))
+                    await self._parts.patiently(partial(self._remove_if_different, durable))
+                subscribing = Subscribing(self._parts, subscription, selector, durable)
+                await subscribing.open(self._temporaries)
+        except BaseException:
+            subscription.close()
+            raise
+        return subscription
 
     async def remove_durable(self, name: str, client_id: str = "") -> None:
         """Deletes a durable subscription that has no consumer, by default of this client id."""
-        raise NotImplementedError
+        client_id = client_id or self._client_id
+        if client_id == self._client_id and name in self._durables:
+            raise DestinationError(Problem.ILLEGAL_STATE, "Durable consumer is in use")
+        with as_errors():
+            stored = await self._parts.patiently(partial(self._stored, durable_queue(client_id, name)))
+            if stored is None:
+                text = f"No durable subscription exists for clientID: {client_id} and name: {name}"
+                raise DestinationError(Problem.INVALID_DESTINATION, text)
+            await self._parts.patiently(partial(self._api.delete_subscriber, stored))
 
     def resume(self) -> None:
         """Wakes all subscriptions, because the socket has room again."""
-        raise NotImplementedError
+        for subscription in list(self._subscriptions):
+            subscription.resume()
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        """Describes the subscriptions to operators."""
+        for subscription in self._subscriptions:
+            yield from subscription.states()
+
+    def _durable(self, options: SubscribeOptions, selector: Selector | None) -> Subscriber | None:
+        members, name = members_of(options.destination), options.durable_name
+        if any(member.kind is not Kind.TOPIC or member.is_advisory for member in members):
+            text = "only a topic can have a durable subscriber, and no temporary or advisory one"
+            raise DestinationError(Problem.INVALID_DESTINATION, text)
+        if not self._client_id:
+            text = "a durable subscriber needs a client id"
+            raise DestinationError(Problem.INVALID_CLIENT_ID, text)
+        _check_id(name, "the name of a durable subscription", Problem.INVALID_DESTINATION)
+        if name in self._durables:
+            text = f"Durable consumer is in use for client: {self._client_id} and name: {name}"
+            raise DestinationError(Problem.ILLEGAL_STATE, text)
+        queue = durable_queue(self._client_id, name)
+        return Subscriber(
+            name=queue,
+            topics=tuple(member.name for member in members),
+            selector=selector.text if selector else "",
+            is_no_local=options.is_no_local,
+            prefix=f"{queue}:",
+        )
+
+    async def _stored(self, name: str, context: RequestContext) -> Subscriber | None:
+        queue = await self._api.find_queue(name, context)
+        return None if queue is None else subscriber_of(queue)
+
+    async def _remove_if_different(self, durable: Subscriber, context: RequestContext) -> None:
+        """As JMS requires, another topic or selector replaces the subscription."""
+        if (stored := await self._stored(durable.name, context)) not in (None, durable):
+            assert stored is not None
+            await self._api.delete_subscriber(stored, context)
+
+    # --- transactions ----------------------------------------------------------------------------
 
     def begin(self, transaction: Hashable) -> None:
-        raise NotImplementedError
+        self._transactions.begin(transaction)
 
     async def commit(self, transaction: Hashable) -> None:
         """Ends the transaction in any case. After a failure, its inputs are delivered again."""
-        raise NotImplementedError
+        ended = self._transactions.pop(transaction)
+        await committing.commit(ended, self._parts, self._sender, self._settlements)
 
     def rollback(self, transaction: Hashable) -> None:
         """Discards the sends. Acknowledged messages are unacknowledged again, under their tags."""
-        raise NotImplementedError
+        self._transactions.pop(transaction).roll_back()
+
+    # --- creating and deleting -------------------------------------------------------------------
 
     async def create_temporary(self, destination: Destination) -> None:
         """Does nothing if this connection has it. Takes it over from an earlier connection with
         the same id."""
-        raise NotImplementedError
+        with as_errors():
+            await self._temporaries.create(destination)
 
     async def delete_temporary(self, destination: Destination) -> None:
-        raise NotImplementedError
+        await self._temporaries.delete(destination)
+
+    async def delete_destination(self, destination: Destination) -> None:
+        """Deletes queues that have no consumer, and topics that have no subscription."""
+        with as_errors():
+            for member in members_of(destination):
+                if member.is_temporary:
+                    await self._temporaries.delete(member)
+                elif member.is_pattern:
+                    text = "a pattern cannot be deleted: name each destination"
+                    raise DestinationError(Problem.UNSUPPORTED, text)
+                else:
+                    delete = self._api.delete_topic if member.is_topic else self._api.delete_queue
+                    await self._parts.patiently(partial(delete, member.name))
 
     def knows_temporary(self, destination: Destination) -> bool:
         """Returns whether a temporary destination exists, as far as this node knows."""
-        raise NotImplementedError
+        try:
+            return self._api.directory.exclusive(self._parts.namespace, str(destination)) is not None
+        except RequestRefused:  # Nothing can have this name.
+            return False
 
-    def watch_temporaries(
-        self, listener: Callable[[Destination, bool], None]
-    ) -> Callable[[], None]:
+    def watch_temporaries(self, listener: TemporaryListener) -> Callable[[], None]:
         """Reports the cluster's temporary destinations at once, and then each that is created
         (True) or deleted (False). Returns the function that ends the reports."""
-        raise NotImplementedError
+        remove = self._watch.add(listener)
 
-    def consumers(self) -> Iterator[ConsumerState]:
-        """Describes the subscriptions to operators."""
-        raise NotImplementedError
+        def stop() -> None:
+            self._watchers.pop(stop, None)
+            remove()
+
+        self._watchers[stop] = None
+        return stop
 
     async def close(self) -> None:
         """Rolls back, closes all subscriptions, and frees the client id and the temporary
         destinations. Accepted sends are still stored. It never fails."""
-        raise NotImplementedError
+        for stop in list(self._watchers):
+            stop()
+        for transaction in list(self._transactions.by_id):
+            self.rollback(transaction)
+        for subscription in list(self._subscriptions):
+            subscription.close()
+        self._parts.owner.close()
+        self._sender.close()
+        with suppress(DestinationError, TimeoutError):
+            if (settled := self._settlements.flush()) is not None:
+                async with asyncio.timeout(_CLOSE_S):
+                    await settled
+
+
+async def _flushed(
+    sent: Awaitable[None] | None, settled: Awaitable[DestinationError | None]
+) -> None:
+    failure = await settled
+    if sent is not None:
+        await sent
+    if failure is not None:
+        raise failure
+
+
+def _compiled(text: str) -> Selector | None:
+    try:
+        return compile_selector(text) if text.strip() else None
+    except SelectorError as error:
+        raise DestinationError(Problem.INVALID_SELECTOR, str(error)) from None
+
+
+def _check_id(text: str, what: str, problem: Problem) -> None:
+    if not 0 < len(text.encode(errors="replace")) <= ID_BYTES_MAX:
+        raise DestinationError(problem, f"{what} must have 1 to {ID_BYTES_MAX} bytes")

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
+from weakref import WeakValueDictionary
 
 from cluster.tasks import TaskGroup
 from node.api.context import RequestContext
 from node.protocols.activemq.destinations.client import Client
-from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.protocols.activemq.destinations.parts import ClientParts
+from node.protocols.activemq.destinations.targets import SendTargets
+from node.protocols.activemq.destinations.temporaries import TemporaryWatch
+from node.protocols.activemq.destinations.transactions import TransactionBudget
 from node.protocols.connection.server import ServerParts
 
 
@@ -15,8 +21,11 @@ class Destinations:
     """Creates the `Client` of each connection. Background work runs in the server's `tasks`."""
 
     def __init__(self, node: ServerParts, tasks: TaskGroup) -> None:
-        self._node = node
+        self._api = node.api
         self._tasks = tasks
+        self._targets = SendTargets(node.api.destinations)
+        self._budget = TransactionBudget()
+        self._watches: WeakValueDictionary[str, TemporaryWatch] = WeakValueDictionary()
 
     def connect(
         self,
@@ -26,4 +35,12 @@ class Destinations:
     ) -> Client:
         """Serves a connection that has logged in. Its id is unique in the cluster, except that a
         client which fails over keeps it. After `on_lost`, the adapter must close the connection."""
-        raise NotImplementedError
+        context, api = new_context(), self._api
+        owner = api.queues.new_owner(lambda why: on_lost(DestinationError(Problem.UNAVAILABLE, why)))
+        # Other clients learn the connection id, so it does not suffice for a takeover.
+        identity = repr((context.principal.name, connection_id))
+        owner.claimant = hashlib.sha256(identity.encode()).digest()[:16]
+        namespace = context.namespace
+        watch = self._watches.setdefault(namespace, TemporaryWatch(api.destinations, namespace))
+        parts = ClientParts(api, self._tasks, connection_id, namespace, new_context, owner)
+        return Client(parts, self._targets, self._budget, watch)

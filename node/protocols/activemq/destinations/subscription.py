@@ -2,32 +2,85 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import suppress
+from itertools import takewhile
 
-from node.protocols.activemq.destinations.options import SubscribeOptions
+from node.api.connections import ConsumerState
+from node.api.consuming import Disposition
+from node.protocols.activemq.destinations.errors import DestinationError, error_of
+from node.protocols.activemq.destinations.feeds import Delivered, Feed, Taken
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
+from node.protocols.activemq.destinations.parts import ClientParts
+from node.protocols.activemq.destinations.settling import Settlements, fitted_cause
+from node.protocols.activemq.destinations.transactions import HeldSettlement, OpenTransactions
+from node.rpc.errors import RequestRefused
+from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
+
+UNACKNOWLEDGED_MAX = 100_000
+_DRAIN_S, _DRAIN_ATTEMPTS = 0.25, 8
+_DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
 
 
 class Subscription:
-    """Delivers to a `Receiver` from the first `wake` until `close`.
+    """Delivers to a `Receiver` from the first `wake` until `close`, and implements `FeedSink`.
 
     Settlements run in the background, and `Client.flush` waits for them. With `cumulative`, they
     include all earlier messages. They return the number of messages, which is 0 for an unknown tag.
     """
 
-    options: SubscribeOptions
-    prefetch: int | None  # Call `wake` after changing it.
+    def __init__(
+        self,
+        options: SubscribeOptions,
+        receiver: Receiver,
+        parts: ClientParts,
+        settlements: Settlements,
+        transactions: OpenTransactions,
+        tags: Iterator[int],
+    ) -> None:
+        self.options = options
+        self.prefetch = options.prefetch  # Call `wake` after changing it.
+        self.feeds: dict[str, Feed] = {}  # by storage id
+        self.is_stopped = False
+        self.on_stop: list[Callable[[], object]] = []
+        self.on_close: list[Callable[[], object]] = []
+        self._receiver = receiver
+        self._parts = parts
+        self._settlements = settlements
+        self._transactions = transactions
+        self._tags = tags
+        self._outstanding: OrderedDict[int, Delivered] = OrderedDict()
+        self._is_started = self._is_closed = self._is_wake_due = False
+        self._wakes = 0
+        self._start: asyncio.Event | None = None
+        self._delivery: asyncio.Event | None = None
 
     @property
     def unacknowledged(self) -> int:
         """Counts the messages that are neither settled nor acknowledged in a transaction."""
-        raise NotImplementedError
+        return len(self._outstanding)
 
     def wake(self) -> None:
-        raise NotImplementedError
+        self._is_started = True
+        if self._start is not None:
+            self._start.set()
+        if len(self.feeds) == 1:
+            next(iter(self.feeds.values())).wake()
+        elif not self._is_wake_due:
+            self._is_wake_due = True
+            asyncio.get_running_loop().call_soon(self._wake_all)
+
+    def resume(self) -> None:
+        if self._is_started:
+            self.wake()
 
     def tag_of(self, message_id: str) -> int | None:
         """Finds an unacknowledged message, beginning with the oldest."""
-        raise NotImplementedError
+        outstanding = self._outstanding.items()
+        return next((tag for tag, one in outstanding if one.message_id == message_id), None)
 
     def acknowledge(
         self,
@@ -38,7 +91,7 @@ class Subscription:
         transaction: Hashable | None = None,
     ) -> int:
         """A cumulative acknowledgement leaves out the tags below `first`."""
-        raise NotImplementedError
+        return self._dispose(tag, cumulative, first, transaction, Disposition.ACKNOWLEDGE, "")
 
     def poison(
         self,
@@ -50,15 +103,35 @@ class Subscription:
         cause: str = "",
     ) -> int:
         """Moves messages to ActiveMQ.DLQ."""
-        raise NotImplementedError
+        cause = fitted_cause(cause)
+        return self._dispose(tag, cumulative, first, transaction, Disposition.REJECT, cause)
+
+    def expire(self, tag: int, *, cumulative: bool = False, first: int = 0) -> int:
+        """Treats messages that have expired in the client like those that expire in their queue."""
+        taken = self._take(tag, cumulative, first)
+        for one in taken:
+            disposition = Disposition.ACKNOWLEDGE if one[1].feed.keeps_records else Disposition.REJECT
+            self._settle([one], disposition, "Message Expired")
+        self.resume()
+        return len(taken)
 
     def release(self, tag: int, *, cumulative: bool = False, first: int = 0) -> int:
         """Returns messages to their queue, as redeliveries."""
-        raise NotImplementedError
+        return self._dispose(tag, cumulative, first, None, Disposition.REQUEUE, "")
 
     async def drain(self) -> None:
         """Serves a pull: returns when the receiver has no room or no message is ready for it."""
-        raise NotImplementedError
+        self._delivery = delivery = self._delivery or asyncio.Event()
+        for feed in self.feeds.values():
+            feed.has_waited = False
+        with suppress(RequestRefused):  # Without a leader, no message is ready.
+            for _ in range(_DRAIN_ATTEMPTS):
+                delivery.clear()
+                if self.room() <= 0 or not await self._may_have_more() or self.room() <= 0:
+                    return
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_DRAIN_S):
+                        await delivery.wait()
 
     def close(self, *, last_seen_tag: int | None = None) -> None:
         """Stops deliveries, and returns the unacknowledged messages to their queues.
@@ -66,4 +139,140 @@ class Subscription:
         Those above `last_seen_tag` do not count as delivered. Messages that an open transaction
         has acknowledged stay with it.
         """
-        raise NotImplementedError
+        self._is_closed = True
+        self._stop()
+        while self.on_close:
+            self.on_close.pop()()
+        taken = list(self._outstanding.items())
+        self._outstanding.clear()
+        seen = taken
+        if last_seen_tag is not None:
+            seen = list(takewhile(lambda one: one[0] <= last_seen_tag, taken))
+        self._settle(seen, Disposition.REQUEUE)
+        self._settle(taken[len(seen) :], Disposition.RETURN)
+
+    def states(self) -> Iterator[ConsumerState]:
+        """Describes the consumer to operators, once for each of its queues and topics."""
+        options = self.options
+        for feed in self.feeds.values():
+            yield ConsumerState(
+                CONSUMER_KIND_PUSH,
+                name=options.name,
+                namespace=self._parts.namespace,
+                queue=feed.origin.queue,
+                topic=feed.origin.topic,
+                subscription=feed.origin.subscription,
+                prefetch=self.prefetch,
+                held_messages=None if options.is_auto_ack else feed.held,
+                is_exclusive=options.is_exclusive,
+                selector=options.selector,
+                priority=max(0, min(options.priority, 255)),
+            )
+
+    # --- feeds -----------------------------------------------------------------------------------
+
+    def add_feed(self, key: str, feed: Feed) -> None:
+        if self.is_stopped:
+            feed.stop()
+            return
+        self.feeds[key] = feed
+        if self._is_started:
+            feed.wake()
+
+    def room(self) -> int:
+        if not self._is_started or self.is_stopped:
+            return 0
+        limit = UNACKNOWLEDGED_MAX
+        if self.prefetch is not None and not self.options.is_auto_ack:
+            limit = min(limit, self.prefetch)
+        room = min(self._receiver.room(), limit - len(self._outstanding))
+        return room if room > 0 else 0
+
+    def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None:
+        tag = next(self._tags)
+        if not self.options.is_auto_ack:
+            self._outstanding[tag] = delivered
+        if self._delivery is not None:
+            self._delivery.set()
+        self._receiver.deliver(message, tag, redeliveries)
+
+    def feed_ended(self, feed: Feed, why: RequestRefused) -> None:
+        self.feeds = {key: one for key, one in self.feeds.items() if one is not feed}
+        if feed.origin.is_required or why.reason not in (*_DELETED, "PERMISSION_DENIED"):
+            self.fail(error_of(why))
+
+    async def started(self) -> None:
+        if not self._is_started:
+            self._start = asyncio.Event()
+            await self._start.wait()
+
+    def browsed(self) -> None:
+        self._receiver.browsed()
+
+    def fail(self, error: DestinationError) -> None:
+        """Stops deliveries. The earlier ones can still be settled."""
+        if not self.is_stopped:
+            self._stop()
+            self._receiver.ended(error)
+
+    # --- internals -------------------------------------------------------------------------------
+
+    def _stop(self) -> None:
+        self.is_stopped = True
+        feeds, self.feeds = self.feeds, {}
+        for feed in feeds.values():
+            feed.stop()
+            self._settlements.touch(feed.source)
+        while self.on_stop:
+            self.on_stop.pop()()
+
+    def _wake_all(self) -> None:
+        self._is_wake_due = False
+        self._wakes += 1
+        feeds = deque(self.feeds.values())
+        feeds.rotate(self._wakes)  # Otherwise the first would take all the room.
+        for feed in feeds:
+            feed.wake()
+
+    async def _may_have_more(self) -> bool:
+        for feed in list(self.feeds.values()):
+            if await (feed.may_have_more or feed.source.count_ready)():
+                return True
+        return False
+
+    def _take(self, tag: int, cumulative: bool, first: int) -> Taken:
+        outstanding = self._outstanding
+        if tag not in outstanding:
+            return []
+        if not cumulative:
+            return [(tag, outstanding.pop(tag))]
+        tags = [one for one in takewhile(tag.__ge__, outstanding) if one >= first]
+        return [(one, outstanding.pop(one)) for one in tags]
+
+    def _dispose(
+        self,
+        tag: int,
+        cumulative: bool,
+        first: int,
+        transaction: Hashable | None,
+        disposition: Disposition,
+        cause: str,
+    ) -> int:
+        within = None if transaction is None else self._transactions.get(transaction)
+        if taken := self._take(tag, cumulative, first):
+            if within is None:
+                self._settle(taken, disposition, cause)
+            else:
+                within.settlements.append(HeldSettlement(taken, disposition, cause, self._restore))
+            self.resume()
+        return len(taken)
+
+    def _settle(self, taken: Taken, disposition: Disposition, cause: str = "") -> None:
+        self._settlements.settle(taken, disposition, cause)
+
+    def _restore(self, taken: Taken) -> None:
+        if self._is_closed:
+            self._settle(taken, Disposition.REQUEUE)
+        else:
+            merged = sorted([*self._outstanding.items(), *taken], key=lambda one: one[0])
+            self._outstanding = OrderedDict(merged)

@@ -1,0 +1,124 @@
+"""Shows a browser the messages of a queue, without changing them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+from node.api.consuming import Disposition, SourcedMessage
+from node.protocols.activemq.destinations.feeds import Feed
+from node.api.destinations import NamedQueue
+from node.api.topology import BYTES_LIMIT
+from node.protocols.activemq.destinations.parts import ClientParts
+from node.rpc.errors import RequestRefused
+from quorumq.v1 import admin_pb2 as pb
+
+_PAGE_RECORDS = 200
+_UNSETTLED = (pb.RECORD_STATE_WAITING, pb.RECORD_STATE_LEASED)
+
+
+def browse_request(
+    queue: NamedQueue, states: Sequence[pb.RecordState], selector: str = ""
+) -> pb.BrowseRecordsRequest:
+    return pb.BrowseRecordsRequest(
+        topic=queue.topic,
+        subscription=queue.subscription,
+        subscription_id=queue.subscription_id,
+        states=states,
+        selector=selector,
+        page_size=_PAGE_RECORDS,
+    )
+
+
+async def browse(
+    parts: ClientParts, request: pb.BrowseRecordsRequest
+) -> AsyncIterator[pb.BrowsedRecord]:
+    """Yields records with their content, however large. Raises RequestRefused."""
+    admin = parts.api.admin
+    while True:
+        page = await parts.patiently(partial(admin.browse_records, request))
+        for found in page.records:
+            if found.HasField("record") or await _complete(parts, request.topic, found):
+                yield found
+        if not page.next_page_token:
+            return
+        request.page_token = page.next_page_token
+
+
+async def has_match(parts: ClientParts, queue: NamedQueue, selector: str) -> bool:
+    """Returns whether a ready message may match. It looks at a bounded part of the queue."""
+    request = browse_request(queue, [pb.RECORD_STATE_WAITING], selector)
+    request.page_size = 1
+    page = await parts.api.admin.browse_records(request, parts.new_context())
+    return bool(page.records or page.next_page_token)
+
+
+async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> bool:
+    """Returns False if the record has been consumed and removed meanwhile."""
+    request = pb.GetRecordRequest(
+        topic=topic, partition=found.partition, offset=found.offset, max_message_bytes=2 * BYTES_LIMIT
+    )
+    try:
+        response = await parts.patiently(partial(parts.api.admin.get_record, request))
+    except RequestRefused as refused:
+        if refused.reason != "RECORD_NOT_FOUND":
+            raise
+        return False
+    found.record.CopyFrom(response.record)
+    return True
+
+
+class Browser:
+    """Feeds a subscription with the messages of one queue. It is its own `FeedSource`."""
+
+    def __init__(self, parts: ClientParts, queue: NamedQueue, feed: Feed, selector: str) -> None:
+        self.source = self
+        self._parts = parts
+        self._request = browse_request(queue, _UNSETTLED, selector)
+        self._feed = feed
+        self._woken = asyncio.Event()
+        self._is_running = True
+
+    async def run(self) -> None:
+        """Raises RequestRefused."""
+        async for found in browse(self._parts, self._request):
+            while self._feed.room() <= 0:
+                self._woken.clear()
+                await self._woken.wait()
+            count = found.delivery_count + (found.state != pb.RECORD_STATE_LEASED)
+            place = found.partition, found.offset
+            self._feed.deliver(SourcedMessage(found.record, count, place))
+        self._is_running = False
+
+    def wake(self) -> None:
+        self._woken.set()
+
+    def cancel(self) -> None:
+        self._is_running = False
+
+    async def count_ready(self) -> int:
+        return self._is_running
+
+    def place_of(self, receipt: tuple[int, int]) -> tuple[int, int]:
+        return receipt
+
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        """Leaves the messages as they are."""
+
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    async def flush(self) -> None:
+        """Has nothing to wait for."""

@@ -1,0 +1,159 @@
+"""Connects one queue or topic to a subscription, which may have many of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple, Protocol
+
+from node.api.consuming import Disposition, SourcedMessage
+from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.records import generated_id, message_of
+from node.rpc.errors import RequestRefused
+from quorumq.v1.messaging_pb2 import AckRequest
+from quorumq.v1.records_pb2 import Record
+
+
+class Delivered(NamedTuple):
+    """Remembers an unacknowledged message. It has its record only if the feed `keeps_records`."""
+
+    feed: Feed
+    receipt: Any
+    message_id: str
+    record: Record | None
+
+
+Taken = list[tuple[int, Delivered]]  # by rising tag
+
+
+class FeedSource(Protocol):
+    """Is the part of `MessageSource` that remains once a consumer is attached."""
+
+    async def count_ready(self) -> int: ...
+
+    def place_of(self, receipt: Any) -> tuple[int, int]: ...
+
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None: ...
+
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> AbstractContextManager[AckRequest | None]: ...
+
+    async def flush(self) -> None: ...
+
+
+class Attachment(Protocol):
+    """Describes a `Consumption` or a browser."""
+
+    @property
+    def source(self) -> FeedSource: ...
+
+    @property
+    def wake(self) -> Callable[[], None]: ...
+
+    def cancel(self) -> None: ...
+
+
+class FeedSink(Protocol):
+    """Describes a subscription to its feeds."""
+
+    def room(self) -> int: ...
+
+    def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None: ...
+
+    def feed_ended(self, feed: Feed, why: RequestRefused) -> None: ...
+
+
+class FeedOrigin(NamedTuple):
+    """Describes what a feed reads. The subscription ends with one that `is_required`."""
+
+    storage_id: str
+    destination: Destination  # as the consumer sees it
+    is_required: bool
+    queue: str = ""
+    topic: str = ""
+    subscription: str = ""
+
+
+class Feed:
+    """Implements `PushReceiver`, and outlives its consumption while messages are unsettled.
+
+    A queue that would drop rejected messages has a feed that `keeps_records`, so that they can be
+    copied to ActiveMQ.DLQ instead.
+    """
+
+    source: FeedSource
+
+    def __init__(
+        self,
+        sink: FeedSink,
+        origin: FeedOrigin,
+        wall_ms: Callable[[], int],
+        *,
+        priority: int,
+        is_auto_ack: bool,
+        own_prefix: str,
+    ) -> None:
+        self.origin = origin
+        self.priority = priority
+        self.is_auto_ack = is_auto_ack
+        self.room = sink.room
+        self.keeps_records = False
+        self.checks_expiry = False  # A queue in memory knows only times to live.
+        self.held = 0  # the messages that it has delivered and that are not settled yet
+        # This returns whether a message may arrive soon, if the source's count cannot tell.
+        self.may_have_more: Callable[[], Awaitable[bool]] | None = None
+        self.has_waited = False  # The present pull has waited for a message in transit.
+        self._sink = sink
+        self._wall_ms = wall_ms
+        self._own_prefix = own_prefix  # Messages whose ids begin with it are left out.
+        self._consumption: Attachment | None = None
+        self._skipped: list[Any] = []
+
+    def attached(self, consumption: Attachment) -> None:
+        self._consumption, self.source = consumption, consumption.source
+
+    def wake(self) -> None:
+        if self._consumption is not None:
+            self._consumption.wake()
+
+    def stop(self) -> None:
+        if (consumption := self._consumption) is not None:
+            self._consumption = None
+            consumption.cancel()
+
+    def deliver(self, sourced: SourcedMessage) -> None:
+        record, count, receipt = sourced
+        message = message_of(record, self.origin.destination)
+        if not message.message_id:
+            message.message_id = generated_id(self.origin.storage_id, *self.source.place_of(receipt))
+        is_own = self._own_prefix and message.message_id.startswith(self._own_prefix)
+        if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):
+            self._skip(receipt)
+            return
+        self.held += not self.is_auto_ack
+        kept = record if self.keeps_records else None
+        self._sink.accept(message, Delivered(self, receipt, message.message_id, kept), count - 1)
+
+    def cancelled(self, why: RequestRefused) -> None:
+        self._consumption = None
+        self._sink.feed_ended(self, why)
+
+    def _skip(self, receipt: Any) -> None:
+        if not self.is_auto_ack:
+            if not self._skipped:  # The source must not be called back before this returns.
+                asyncio.get_running_loop().call_soon(self._acknowledge_skipped)
+            self._skipped.append(receipt)
+
+    def _acknowledge_skipped(self) -> None:
+        skipped, self._skipped = self._skipped, []
+        self.source.settle(skipped, Disposition.ACKNOWLEDGE)

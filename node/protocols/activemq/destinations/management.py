@@ -1,0 +1,134 @@
+"""Executes the requests that are sent to ActiveMQ.Scheduler.Management."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from node.api.context import RequestContext
+from node.api.destination_directory import DIRECT_SUFFIX, TOPIC_SUFFIX
+from node.api.destinations import NamedQueue
+from node.api.names import unescape
+from node.protocols.activemq.destinations.browsing import browse, browse_request
+from node.protocols.activemq.destinations.destination import Destination, Kind
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.parts import ClientParts
+from node.protocols.activemq.destinations.records import JOB_ID, generated_id, message_of
+from node.protocols.activemq.destinations.scheduling import integer_property
+from quorumq.v1 import admin_pb2, schedules_pb2
+from quorumq.v1.queues_pb2 import ListQueuesRequest
+from quorumq.v1.records_pb2 import Record
+
+_ACTION = "AMQ_SCHEDULER_ACTION"
+_START, _END = "ACTION_START_TIME", "ACTION_END_TIME"
+
+
+class _Job(NamedTuple):
+    """Describes a schedule or a delayed message. It has no record if the caller may not see it."""
+
+    job_id: str
+    due_at_ms: int
+    destination: Destination
+    record: Record | None
+    cancel: Callable[[RequestContext], Awaitable[object]]
+
+
+async def manage(
+    request: Message, parts: ClientParts, send: Callable[[Message], Awaitable[None]]
+) -> None:
+    """Ignores an unknown action, as ActiveMQ does. Raises DestinationError and RequestRefused."""
+    action, job_id = request.properties.get(_ACTION), request.properties.get(JOB_ID)
+    if action == "REMOVE" and isinstance(job_id, str):
+        await _remove(job_id, parts)
+    elif action == "REMOVEALL":
+        async for job in _jobs_within(request, parts):
+            await parts.patiently(job.cancel)
+    elif action == "BROWSE" and (reply_to := request.reply_to) is not None:
+        number = 0
+        async for job in _jobs_within(request, parts):
+            if job.record is not None:
+                number += 1
+                await send(_report(job, reply_to, generated_id(request.message_id, 0, number)))
+
+
+def _report(job: _Job, reply_to: Destination, message_id: str) -> Message:
+    assert job.record is not None
+    message = message_of(job.record, job.destination, is_due=False)
+    message.properties[JOB_ID] = job.job_id
+    return replace(
+        message,
+        destination=reply_to,
+        original_destination=job.destination,
+        message_id=message_id,
+        type="Advisory",
+        is_persistent=False,
+        expires_at_ms=0,
+    )
+
+
+async def _remove(job_id: str, parts: ClientParts) -> None:
+    request = schedules_pb2.CancelScheduleRequest(schedule_id=job_id)
+    if not (await parts.patiently(partial(parts.api.schedules.cancel_schedule, request))).existed:
+        async for job in _delayed_messages(parts, job_id):
+            await parts.patiently(job.cancel)
+
+
+async def _jobs_within(request: Message, parts: ClientParts) -> AsyncIterator[_Job]:
+    start, end = integer_property(request, _START), integer_property(request, _END)
+    for jobs in (_schedules(parts), _delayed_messages(parts, None)):
+        async for job in jobs:
+            if start is None or end is None or start <= job.due_at_ms <= end:
+                yield job
+
+
+async def _schedules(parts: ClientParts) -> AsyncIterator[_Job]:
+    api, request = parts.api.schedules, schedules_pb2.ListSchedulesRequest(with_records=True)
+    while True:
+        page = await parts.patiently(partial(api.list_schedules, request))
+        for one in page.schedules:
+            topic = one.topic.partition("/")[2]
+            destination = Destination(Kind.TOPIC, (unescape(topic) or topic).removesuffix(TOPIC_SUFFIX))
+            if one.queue:
+                destination = Destination(Kind.QUEUE, one.queue.removesuffix(DIRECT_SUFFIX))
+            cancellation = schedules_pb2.CancelScheduleRequest(schedule_id=one.schedule_id)
+            cancel = partial(api.cancel_schedule, cancellation)
+            record = one.record if one.HasField("record") else None
+            yield _Job(one.schedule_id, one.next_at_ms, destination, record, cancel)
+        if not page.next_page_token:
+            return
+        request.page_token = page.next_page_token
+
+
+async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIterator[_Job]:
+    async for queue in _queues_with_delays(parts):
+        request = browse_request(queue, [admin_pb2.RECORD_STATE_DELAYED])
+        request.header_name = JOB_ID
+        if job_id is not None:
+            request.header_value = job_id.encode(errors="surrogatepass")
+        destination = Destination(Kind.QUEUE, queue.name.removesuffix(DIRECT_SUFFIX))
+        async for found in browse(parts, request):
+            cancellation = admin_pb2.CancelRecordsRequest(
+                topic=queue.topic,
+                subscription=queue.subscription,
+                subscription_id=queue.subscription_id,
+                records=[admin_pb2.RecordToCancel(partition=found.partition, offset=found.offset)],
+            )
+            value = next(one.value for one in found.record.headers if one.name == JOB_ID)
+            cancel = partial(parts.api.admin.cancel_records, cancellation)
+            yield _Job(value.decode(errors="replace"), found.due_at_ms, destination, found.record, cancel)
+
+
+async def _queues_with_delays(parts: ClientParts) -> AsyncIterator[NamedQueue]:
+    api, request = parts.api.destinations, ListQueuesRequest(with_counts=True)
+    while True:
+        page = await parts.patiently(partial(parts.api.queues.list_queues, request))
+        for info in page.queues:
+            may_have_some = info.delayed_messages or not info.HasField("delayed_messages")
+            queue = api.directory.queue(parts.namespace, info.name) if may_have_some else None
+            if queue and api.may_consume(queue.topic, queue.subscription, parts.new_context()):
+                yield queue
+        if not page.next_page_token:
+            return
+        request.page_token = page.next_page_token

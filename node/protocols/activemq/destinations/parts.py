@@ -1,0 +1,62 @@
+"""Holds what the parts of one connection's model share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.api.broker import BrokerApi
+from node.api.context import RequestContext
+from node.api.exchange_publishing import PATIENCE_S
+from node.api.named_queues import QueueOwner
+from node.protocols.activemq.destinations.errors import error_of
+from node.rpc.errors import RequestRefused
+
+T = TypeVar("T")
+
+_RETRY_S = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class ClientParts:
+    """Describes a connection that has logged in. `owner` holds its queues in memory."""
+
+    api: BrokerApi
+    tasks: TaskGroup
+    connection_id: str
+    namespace: str
+    new_context: Callable[[], RequestContext]
+    owner: QueueOwner
+
+    def start(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
+        """Returns None if the server is closing. The work must not raise."""
+        try:
+            return self.tasks.start(work, name=name)
+        except TaskGroupClosing:
+            return None
+
+    async def patiently(self, call: Callable[[RequestContext], Awaitable[T]]) -> T:
+        """Repeats an idempotent call during an election, since these clients would not."""
+        loop = asyncio.get_running_loop()
+        give_up_at = loop.time() + PATIENCE_S
+        while True:
+            try:
+                return await call(self.new_context())
+            except RequestRefused as refused:
+                is_passing = refused.error.retriable or not refused.error.outcome_known
+                is_over = loop.time() > give_up_at or self.owner.is_closed
+                if is_over or not is_passing or refused.reason == "NODE_DRAINING":
+                    raise
+                await asyncio.sleep(max(_RETRY_S, refused.error.retry_after_ms / 1000))
+
+
+@contextmanager
+def as_errors() -> Iterator[None]:
+    try:
+        yield
+    except RequestRefused as refused:
+        raise error_of(refused) from None

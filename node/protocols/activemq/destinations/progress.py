@@ -1,0 +1,40 @@
+"""Lets callers wait for the work that began before them, whatever begins later."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+
+
+class Progress:
+    """Numbers pieces of work, which may end in any order."""
+
+    __slots__ = ("_last", "_open", "_waiters")
+
+    def __init__(self) -> None:
+        self._last = 0
+        self._open: OrderedDict[int, None] = OrderedDict()
+        self._waiters: deque[tuple[int, asyncio.Future[None]]] | None = None
+
+    def begin(self) -> int:
+        self._last += 1
+        self._open[self._last] = None
+        return self._last
+
+    def end(self, number: int) -> None:
+        del self._open[number]
+        if waiters := self._waiters:
+            oldest = next(iter(self._open), self._last + 1)
+            while waiters and waiters[0][0] < oldest:
+                if not (waiter := waiters.popleft()[1]).done():
+                    waiter.set_result(None)
+
+    def so_far(self) -> asyncio.Future[None] | None:
+        """Returns what completes when all work that is open now has ended, if there is any."""
+        if not self._open:
+            return None
+        if self._waiters is None:
+            self._waiters = deque()
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.append((self._last, waiter))
+        return waiter

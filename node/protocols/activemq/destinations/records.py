@@ -1,0 +1,215 @@
+"""Converts between messages and the records that all protocols share."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from contextlib import suppress
+from functools import lru_cache
+from typing import NamedTuple
+
+from node.api.destination_directory import DURABLE_PREFIX
+from node.api.exchange_publishing import EXCHANGE_HEADER
+from node.api.records import DEATHS_HEADER, WireProtocol, deaths_of
+from node.api.schedules import DUE_HEADER, ID_HEADER, NUMBER_HEADER
+from node.filters.java_values import PropertyValue
+from node.filters.jms_fields import JmsFields, read_fields, write_fields
+from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.protocols.activemq.destinations.message import BodyType, Message, Nested
+from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED
+from quorumq.v1.records_pb2 import Record
+
+JOB_ID = "scheduledJobId"
+DELAY, PERIOD = "AMQ_SCHEDULED_DELAY", "AMQ_SCHEDULED_PERIOD"
+REPEAT, CRON = "AMQ_SCHEDULED_REPEAT", "AMQ_SCHEDULED_CRON"
+FAILURE_CAUSE = "dlqDeliveryFailureCause"
+
+_BODY_TYPES = {kind.value: kind for kind in BodyType}
+_PLAIN = {kind: bytes([kind]) for kind in BodyType}
+_TEXT_TYPES = ("text/", "application/json", "application/xml")
+_ID_BYTES_MAX = 200
+_CACHED_BYTES_MAX = 256
+
+
+class _Details(NamedTuple):
+    """Holds what `JmsFields` has no place for.
+
+    It is stored as the body type and, unless all else is empty, the length of a JSON array in four
+    bytes, that array, and `extra`.
+    """
+
+    body_type: BodyType | None  # None for a record of another protocol
+    user_id: str | None = None
+    original: str = ""
+    expires_at_ms: int = 0  # Dead-lettering removes the record's own.
+    nested: tuple[str, ...] = ()
+    extra: bytes = b""
+
+
+def record_of(message: Message, destination: Destination) -> Record:
+    """Returns the copy for one destination of the message. Raises DestinationError."""
+    properties, nested = message.properties, []
+    if properties:
+        nested = [name for name, value in properties.items() if type(value) is Nested]
+    original = message.original_destination
+    if destination != message.destination:
+        original = message.destination
+    reply_to = message.reply_to
+    data = _PLAIN[message.body_type]
+    if nested or original or message.extra or message.expires_at_ms or message.user_id is not None:
+        listed = [message.user_id, str(original or ""), message.expires_at_ms, nested]
+        text = json.dumps(listed).encode()
+        data += len(text).to_bytes(4) + text + message.extra
+    fields = JmsFields(
+        message.message_id or None,
+        message.correlation_id,
+        message.type,
+        None if reply_to is None else _address(reply_to),
+        _uri(destination),
+        message.group_id,
+        message.group_sequence,
+        message.priority,
+        message.is_persistent,
+        message.timestamp_ms,
+        message.expires_at_ms,
+        properties,
+        data,
+    )
+    record = Record(value=message.body)
+    try:
+        write_fields(record, fields)
+    except ValueError as error:
+        raise DestinationError(Problem.INVALID_MESSAGE, f"invalid property: {error}") from None
+    return record
+
+
+def short_id(text: str) -> str:
+    """Returns a message id in a form that fits a dedup id or the id of a schedule."""
+    if len(text) <= _ID_BYTES_MAX and text.isascii():
+        return text
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
+def generated_id(origin: str, partition: int, number: int) -> str:
+    """Returns an id in the form that ActiveMQ's client parses. `origin` makes it unique."""
+    return f"{_id_prefix(origin)}:{partition}:{number}"
+
+
+def message_of(record: Record, destination: Destination, *, is_due: bool = True) -> Message:
+    """Returns a record of any protocol as a message of this destination.
+
+    The id is empty unless the record has one. A scheduled message that `is_due` loses its timing.
+    """
+    fields = read_fields(record)
+    data, properties = fields.adapter_data, fields.properties
+    details = (_cached_details if len(data) <= _CACHED_BYTES_MAX else _parsed_details)(data)
+    body = record.value
+    message = Message(
+        destination,
+        body if body or record.HasField("value") else None,
+        _foreign_body_type(record, properties) if details.body_type is None else details.body_type,
+        properties,
+        fields.message_id or "",
+        fields.correlation_id,
+        parse_destination(fields.reply_to) if fields.reply_to else None,
+        fields.type,
+        fields.priority,
+        fields.is_persistent,
+        fields.timestamp_ms,
+        fields.expires_at_ms,
+        fields.group_id,
+        fields.group_sequence,
+        details.user_id,
+        None,
+        details.extra,
+    )
+    if fields.destination and fields.destination != _uri(destination):
+        message.original_destination = parse_destination(fields.destination)
+    elif details.original:
+        message.original_destination = parse_destination(details.original)
+    if properties:
+        _finish_properties(message, record, details, is_due=is_due)
+    return message
+
+
+def _finish_properties(message: Message, record: Record, details: _Details, *, is_due: bool) -> None:
+    properties = message.properties
+    for name in details.nested:
+        if isinstance(value := properties.get(name), str):
+            value = value.encode(errors="surrogatepass")
+        if isinstance(value, bytes):
+            properties[name] = Nested(value)
+    properties.pop(EXCHANGE_HEADER, None)
+    if is_due and JOB_ID in properties:
+        _describe_occurrence(message, record)
+    if DEATHS_HEADER in properties:
+        _describe_death(message, record, details)
+
+
+def _describe_occurrence(message: Message, record: Record) -> None:
+    properties = message.properties
+    is_recurring = bool(properties.get(CRON)) or properties.get(REPEAT) not in (None, 0, "0")
+    for name in (DELAY, PERIOD, REPEAT, CRON):
+        properties.pop(name, None)
+    job, number, due_ms = (properties.pop(n, None) for n in (ID_HEADER, NUMBER_HEADER, DUE_HEADER))
+    if is_recurring and isinstance(number, int):
+        message.message_id = generated_id(str(job), 0, number)
+    if record.ttl_ms and isinstance(due_ms, int):
+        message.timestamp_ms, message.expires_at_ms = due_ms, due_ms + record.ttl_ms
+
+
+def _describe_death(message: Message, record: Record, details: _Details) -> None:
+    if (history := deaths_of(record)) is None:
+        return
+    properties, death = message.properties, history.deaths[0]
+    del properties[DEATHS_HEADER]
+    if not death.queue.startswith(DURABLE_PREFIX) and message.destination.name != death.queue:
+        message.original_destination = Destination(Kind.QUEUE, death.queue)
+    if details.expires_at_ms:
+        properties["originalExpiration"] = details.expires_at_ms
+    cause = history.origin.reason or "rejected"
+    if death.reason == DEATH_REASON_EXPIRED:
+        cause = f"Message Expired. Expiration:{details.expires_at_ms}"
+    properties[FAILURE_CAUSE] = cause
+
+
+def _foreign_body_type(record: Record, properties: dict[str, PropertyValue]) -> BodyType:
+    if not record.HasField("value"):
+        return BodyType.NONE
+    content_type = properties.get("content-type")
+    is_text = isinstance(content_type, str) and content_type.startswith(_TEXT_TYPES)
+    if is_text or record.protocol_data.startswith(WireProtocol.SQS.value):
+        with suppress(UnicodeDecodeError):
+            record.value.decode()
+            return BodyType.TEXT
+    return BodyType.BYTES
+
+
+def _parsed_details(data: bytes) -> _Details:
+    """Ignores what it cannot parse, because any producer can write protocol data."""
+    body_type = _BODY_TYPES.get(data[0]) if data else None
+    end = 5 + int.from_bytes(data[1:5])
+    with suppress(ValueError, RecursionError):
+        match json.loads(data[5:end] or b"0"):
+            case [str() | None as user_id, str(original), int(expires_at_ms), list(names)]:
+                nested = tuple(name for name in names if isinstance(name, str))
+                expires_at_ms = max(0, min(expires_at_ms, 2**63 - 1))
+                return _Details(body_type, user_id, original, expires_at_ms, nested, data[end:])
+    return _Details(body_type)
+
+
+_cached_details = lru_cache(maxsize=256)(_parsed_details)
+_uri = lru_cache(maxsize=1_024)(Destination.__str__)
+
+
+def _address(reply_to: Destination) -> str:
+    """A queue has its plain name, which the responders of other protocols can use."""
+    is_plain = reply_to.kind is Kind.QUEUE and "://" not in reply_to.name
+    return reply_to.name if is_plain else str(reply_to)
+
+
+@lru_cache(maxsize=256)
+def _id_prefix(origin: str) -> str:
+    digest = hashlib.sha256(origin.encode(errors="surrogatepass")).hexdigest()
+    return f"ID:quorumq-{digest[:16]}:1:1"

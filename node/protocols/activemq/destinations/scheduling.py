@@ -1,0 +1,101 @@
+"""Turns the properties `AMQ_SCHEDULED_*` into the delay of a record, or into a schedule."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from node.api.records import TTL_MS_MAX
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.records import (
+    CRON,
+    DELAY,
+    JOB_ID,
+    PERIOD,
+    REPEAT,
+    record_of,
+    short_id,
+)
+from node.protocols.activemq.destinations.targets import Copy
+from quorumq.v1.records_pb2 import Record
+from quorumq.v1.schedules_pb2 import CreateScheduleRequest, ScheduleTiming
+
+_INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
+_STEP = re.compile(r"(?:\*|([0-9]{1,2})-([0-9]{1,2}))/([1-9][0-9]?)")
+_CRON_RANGES = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 6))
+
+
+def is_scheduled(message: Message) -> bool:
+    """A message that has a job id is an occurrence, which a consumer is sending on."""
+    properties = message.properties
+    if not properties or properties.get(JOB_ID) is not None:
+        return False
+    return any(properties.get(name) is not None for name in (DELAY, PERIOD, CRON))
+
+
+def scheduled_copy(message: Message, copy: Copy, place: int) -> Record | CreateScheduleRequest:
+    """Returns the record to store now, or the schedule to create. Raises DestinationError.
+
+    A topic needs a schedule for a plain delay too: it goes to those who subscribe when it is due.
+    """
+    timing = _timing(message)
+    job_id = short_id(f"{message.message_id}/{place}" if place else message.message_id)
+    message = replace(message, properties={**message.properties, JOB_ID: job_id})
+    ttl_ms = message.expires_at_ms - message.timestamp_ms if message.timestamp_ms else 0
+    is_once = not (timing.cron or timing.repeat)
+    if is_once and timing.delay_ms <= TTL_MS_MAX and (copy.queue or not timing.delay_ms):
+        if ttl_ms > 0:  # The time to live begins when the message is due.
+            message.timestamp_ms += timing.delay_ms
+            message.expires_at_ms += timing.delay_ms
+        record = record_of(message, copy.destination)
+        if timing.delay_ms:
+            record.delay_ms = timing.delay_ms
+        return record
+    if not copy.target.is_replicated:
+        text = "a temporary destination supports AMQ_SCHEDULED_DELAY, but no repetition"
+        raise DestinationError(Problem.UNSUPPORTED, text)
+    record = record_of(message, copy.destination)
+    record.ClearField("expiry")
+    if ttl_ms > 0:
+        record.ttl_ms = min(ttl_ms, TTL_MS_MAX)
+    request = CreateScheduleRequest(schedule_id=job_id, record=record, timing=timing)
+    if copy.queue:
+        request.queue = copy.queue
+    else:
+        request.topic = copy.target.resource
+    return request
+
+
+def integer_property(message: Message, name: str) -> int | None:
+    """Accepts text too, which is all that STOMP has. Raises DestinationError."""
+    value = message.properties.get(name)
+    if value is None:
+        return None
+    if isinstance(value, str) and _INTEGER.fullmatch(value.strip()):
+        return int(value)
+    if isinstance(value, int) and not isinstance(value, bool):
+        return value
+    raise DestinationError(Problem.INVALID_MESSAGE, f"{name} must be an integer")
+
+
+def _timing(message: Message) -> ScheduleTiming:
+    delay_ms, period_ms = (max(0, integer_property(message, name) or 0) for name in (DELAY, PERIOD))
+    repeat = max(-1, integer_property(message, REPEAT) or 0)
+    cron = _standard_cron(str(message.properties.get(CRON) or ""))
+    if cron and not repeat:
+        return ScheduleTiming(cron=cron)
+    return ScheduleTiming(delay_ms=delay_ms or period_ms, period_ms=period_ms, repeat=repeat, cron=cron)
+
+
+def _standard_cron(text: str) -> str:
+    """For ActiveMQ, `/n` selects the multiples of n, whereas crontab counts from the first value."""
+    if not text.isascii():
+        raise DestinationError(Problem.INVALID_MESSAGE, f"{CRON} must be ASCII")
+    fields = text.split()
+    for place, (field, (least, most)) in enumerate(zip(fields, _CRON_RANGES, strict=False)):
+        if match := _STEP.fullmatch(field):
+            first, last, step = int(match[1] or least), int(match[2] or most), int(match[3])
+            if first % step and (multiples := range(first - first % step + step, last + 1, step)):
+                fields[place] = ",".join(map(str, multiples))
+    return " ".join(fields)

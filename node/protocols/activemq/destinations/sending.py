@@ -1,0 +1,206 @@
+"""Stores the messages of one connection, in order and in batches that all connections share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from node.api.destination_directory import DEAD_LETTER_QUEUE
+from node.api.exchange_publishing import ExchangePublisher, RoutedMessage
+from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.errors import DestinationError, error_of
+from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.parts import ClientParts, as_errors
+from node.protocols.activemq.destinations.progress import Progress
+from node.protocols.activemq.destinations.records import record_of, short_id
+from node.protocols.activemq.destinations.scheduling import is_scheduled, scheduled_copy
+from node.protocols.activemq.destinations.targets import Copy, SendTargets
+from node.protocols.activemq.destinations.transactions import Transaction
+from node.rpc.errors import RequestRefused
+from quorumq.v1.records_pb2 import Record
+from quorumq.v1.schedules_pb2 import CreateScheduleRequest
+
+SendListener = Callable[[DestinationError | None], None]
+
+# What a turn of the event loop has collected is submitted at its end, or at these sizes.
+_COLLECTED_MAX = 1_000
+_COLLECTED_BYTES_MAX = 256 << 10
+
+
+class _AllCopies:
+    """Answers a message when each of its copies has been answered, with the first failure."""
+
+    def __init__(self, count: int, done: SendListener) -> None:
+        self._missing = count
+        self._done = done
+        self._failure: DestinationError | None = None
+
+    def __call__(self, failure: DestinationError | None) -> None:
+        self._failure = self._failure or failure
+        self._missing -= 1
+        if not self._missing:
+            self._done(self._failure)
+
+
+class Sender:
+    """Needs no task for a message whose destination is ready."""
+
+    def __init__(self, parts: ClientParts, targets: SendTargets) -> None:
+        self.progress = Progress()
+        self._parts = parts
+        self._targets = targets
+        self._activity = parts.new_context().client
+        self._publisher: ExchangePublisher | None = None
+        self._collected: list[RoutedMessage] = []
+        self._listeners: list[SendListener] = []
+        self._collected_bytes = self._number = 0
+
+    def send(
+        self, message: Message, done: SendListener, within: Transaction | None, is_repeatable: bool
+    ) -> Awaitable[None] | None:
+        publisher = self._publisher
+        if publisher is None or not (self._collected or publisher.has_room):
+            return self._send_slowly(message, done, within, is_repeatable)
+        try:
+            copies = self._targets.known(self._parts.namespace, message.destination)
+        except (DestinationError, RequestRefused):
+            copies = None
+        if not copies or not all(publisher.may_send(one.target.resource) for one in copies):
+            return self._send_slowly(message, done, within, is_repeatable)
+        return self._accept(message, copies, done, within, is_repeatable)
+
+    async def prepare(self, destination: Destination) -> tuple[Copy, ...]:
+        """Returns the destination's copies once they can be sent. Raises DestinationError."""
+        with as_errors():
+            publisher = await self.publisher()
+            copies = await self._parts.patiently(partial(self._targets.open, destination))
+            for copy in copies:
+                await publisher.admit(copy.target.resource)
+        return copies
+
+    async def publisher(self) -> ExchangePublisher:
+        """Raises RequestRefused."""
+        if self._publisher is None:
+            opened = await self._parts.api.routing.open_publisher(self._parts.new_context())
+            if self._publisher is not None or self._parts.owner.is_closed:
+                opened.close()
+            self._publisher = self._publisher or opened
+        return self._publisher
+
+    async def schedule(self, request: CreateScheduleRequest) -> None:
+        """Raises RequestRefused."""
+        await self._parts.patiently(partial(self._parts.api.schedules.create_schedule, request))
+
+    async def store_dead_letters(self, records: list[Record]) -> None:
+        """Needs no right, like the dead-lettering of a queue. Raises RequestRefused."""
+        api, namespace = self._parts.api.destinations, self._parts.namespace
+        await self._parts.patiently(api.open_dead_letter_queue)
+        if (target := api.queue_target(namespace, DEAD_LETTER_QUEUE)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{DEAD_LETTER_QUEUE} was deleted")
+        messages = [RoutedMessage(target.route, record.SerializeToString()) for record in records]
+        for refused in await (await self.publisher()).store(messages):
+            if refused is not None:
+                raise refused
+
+    def close(self) -> None:
+        self._submit()
+        if self._publisher is not None:
+            self._publisher.close()
+
+    async def _send_slowly(
+        self, message: Message, done: SendListener, within: Transaction | None, is_repeatable: bool
+    ) -> None:
+        try:
+            with as_errors():
+                publisher = await self.publisher()
+                if not publisher.has_room:
+                    await publisher.room()
+            copies = await self.prepare(message.destination)
+        except DestinationError as error:
+            _fail(error, done, within)
+            return
+        if (waiting := self._accept(message, copies, done, within, is_repeatable)) is not None:
+            await waiting
+
+    def _accept(
+        self,
+        message: Message,
+        copies: tuple[Copy, ...],
+        done: SendListener,
+        within: Transaction | None,
+        is_repeatable: bool,
+    ) -> Awaitable[None] | None:
+        # A transaction that a client repeats has new outcomes, and must not be taken for the old.
+        dedup_id = short_id(message.message_id) if is_repeatable and within is None else ""
+        try:
+            routed, schedules = _encoded(message, copies, dedup_id)
+            if within is not None:
+                within.add(routed, schedules)
+        except DestinationError as error:
+            _fail(error, done, within)
+            return None
+        if within is not None or not copies:
+            done(None)
+            return None
+        self._activity.published += 1
+        if len(copies) > 1:
+            done = _AllCopies(len(copies), done)
+        for one in routed:
+            self._collect(one, done)
+        return self._schedule_all(schedules, done) if schedules else None
+
+    async def _schedule_all(self, requests: list[CreateScheduleRequest], done: SendListener) -> None:
+        for request in requests:
+            try:
+                await self.schedule(request)
+            except RequestRefused as refused:
+                done(error_of(refused))
+            else:
+                done(None)
+
+    def _collect(self, routed: RoutedMessage, done: SendListener) -> None:
+        if not self._collected:
+            self._number = self.progress.begin()
+            asyncio.get_running_loop().call_soon(self._submit)
+        self._collected.append(routed)
+        self._listeners.append(done)
+        self._collected_bytes += len(routed.data)
+        if len(self._collected) >= _COLLECTED_MAX or self._collected_bytes >= _COLLECTED_BYTES_MAX:
+            self._submit()
+
+    def _submit(self) -> None:
+        if self._collected:
+            assert self._publisher is not None
+            messages, answer = self._collected, partial(self._answer, self._number, self._listeners)
+            self._collected, self._listeners, self._collected_bytes = [], [], 0
+            self._publisher.submit(messages, answer)
+
+    def _answer(
+        self, number: int, listeners: list[SendListener], refusals: list[RequestRefused | None]
+    ) -> None:
+        for done, refused in zip(listeners, refusals, strict=True):
+            done(None if refused is None else error_of(refused))
+        self.progress.end(number)
+
+
+def _encoded(
+    message: Message, copies: tuple[Copy, ...], dedup_id: str
+) -> tuple[list[RoutedMessage], list[CreateScheduleRequest]]:
+    routed, schedules, is_later = [], [], is_scheduled(message)
+    for place, copy in enumerate(copies):
+        record = scheduled_copy(message, copy, place) if is_later else record_of(message, copy[0])
+        if isinstance(record, CreateScheduleRequest):
+            schedules.append(record)
+            continue
+        if has_id := bool(dedup_id) and copy.target.takes_dedup_ids:
+            # Two members may be stored in one topic, if another protocol has created it.
+            record.dedup_id = short_id(f"{dedup_id}/{copy[0]}") if len(copies) > 1 else dedup_id
+        routed.append(RoutedMessage(copy.target.route, record.SerializeToString(), has_id))
+    return routed, schedules
+
+
+def _fail(error: DestinationError, done: SendListener, within: Transaction | None) -> None:
+    if within is not None:  # Clients do not wait for such sends, so the commit has to tell them.
+        within.failure = within.failure or error
+    done(error)

@@ -1,0 +1,152 @@
+"""Settles the deliveries of one connection, and finds out whether that has taken effect."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+from node.api.consuming import Disposition
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.protocols.activemq.destinations.feeds import Delivered, Feed, FeedSource, Taken
+from node.protocols.activemq.destinations.parts import ClientParts
+from node.protocols.activemq.destinations.progress import Progress
+from node.protocols.activemq.destinations.records import FAILURE_CAUSE, message_of, record_of
+from node.rpc.errors import RequestRefused
+from quorumq.v1.records_pb2 import Record
+
+CAUSE_BYTES_MAX = 1_000
+# A client that never waits for its settlements must not make sources pile up.
+_SOURCES_MAX = 256
+
+
+class _Round:
+    """Collects the settlements between two flushes."""
+
+    __slots__ = ("tasks", "failure", "sources")
+
+    def __init__(self) -> None:
+        self.sources: dict[FeedSource, None] = {}
+        self.tasks: dict[asyncio.Task[None], None] = {}
+        self.failure: DestinationError | None = None
+
+    def add(self, task: asyncio.Task[None] | None) -> None:
+        if task is None:
+            self.note_loss()
+        else:
+            self.tasks[task] = None
+            task.add_done_callback(self.tasks.pop)
+
+    def note_loss(self) -> None:
+        text = "a message had returned to its queue before its acknowledgement arrived"
+        self.failure = DestinationError(Problem.ACKNOWLEDGEMENT_LOST, text)
+
+    def note_refusal(self, refused: RequestRefused) -> None:
+        text = f"an acknowledgement is not confirmed: {refused.error.message}"
+        self.failure = self.failure or DestinationError(Problem.OUTCOME_UNKNOWN, text, refused)
+
+
+class Settlements:
+    """Settles in the background. `store_dead_letters` adds records to ActiveMQ.DLQ."""
+
+    def __init__(
+        self, parts: ClientParts, store_dead_letters: Callable[[list[Record]], Awaitable[None]]
+    ) -> None:
+        self._parts = parts
+        self._store_dead_letters = store_dead_letters
+        self._round: _Round | None = None
+        self._flushes = Progress()
+
+    def settle(self, taken: Taken, disposition: Disposition, cause: str = "") -> None:
+        by_feed: dict[Feed, list[Delivered]] = {}
+        for _, delivered in taken:
+            if (same := by_feed.get(delivered.feed)) is None:
+                by_feed[delivered.feed] = [delivered]
+            else:
+                same.append(delivered)
+        for feed, deliveries in by_feed.items():
+            feed.held -= len(deliveries)
+            current = self.touch(feed.source)
+            if disposition is Disposition.REJECT and feed.keeps_records:
+                work = self._copy_and_acknowledge(feed, deliveries, cause, current)
+                current.add(self._parts.start(work, "dead letters"))
+                continue
+            # A lost lease has the effect of a release, which therefore cannot fail.
+            is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
+            receipts = [delivered.receipt for delivered in deliveries]
+            on_lost = current.note_loss if is_final else None
+            feed.source.settle(receipts, disposition, reason=cause, on_lost=on_lost)
+
+    def touch(self, source: FeedSource) -> _Round:
+        """Makes the next flush include the source."""
+        if (current := self._round) is None:
+            current = self._round = _Round()
+        current.sources[source] = None
+        if len(current.sources) > _SOURCES_MAX:
+            sources, current.sources = current.sources, {source: None}
+            current.add(self._parts.start(self._flush_sources(sources, current), "settlements"))
+        return current
+
+    def flush(self) -> Awaitable[DestinationError | None] | None:
+        """Returns what completes with the failure of any settlement since the last call."""
+        earlier, (current, self._round) = self._flushes.so_far(), (self._round, None)
+        if current is None:
+            return earlier
+        task = self._parts.start(self._finish(current, earlier), "settlements")
+        if task is None:
+            raise DestinationError(Problem.UNAVAILABLE, "the node is shutting down")
+        number = self._flushes.begin()
+        task.add_done_callback(lambda _: self._flushes.end(number))
+        return asyncio.shield(task)
+
+    async def _finish(
+        self, current: _Round, earlier: Awaitable[None] | None
+    ) -> DestinationError | None:
+        if current.tasks:
+            await asyncio.wait(list(current.tasks))
+        await self._flush_sources(current.sources, current)
+        if earlier is not None:
+            await earlier
+        return current.failure
+
+    async def _flush_sources(self, sources: dict[FeedSource, None], current: _Round) -> None:
+        try:
+            for source in sources:
+                await self._parts.patiently(partial(_flush, source))
+        except RequestRefused as refused:
+            current.note_refusal(refused)
+
+    async def _copy_and_acknowledge(
+        self, feed: Feed, deliveries: list[Delivered], cause: str, current: _Round
+    ) -> None:
+        """A failure between the two steps leaves the messages in both queues."""
+        receipts = [delivered.receipt for delivered in deliveries]
+        try:
+            await self._store_dead_letters([_dead_letter(one, cause) for one in deliveries])
+        except (RequestRefused, DestinationError) as error:
+            text = f"a message could not be dead-lettered: {error}"
+            current.failure = DestinationError(Problem.ACKNOWLEDGEMENT_LOST, text)
+            feed.source.settle(receipts, Disposition.REQUEUE)
+        else:
+            feed.source.settle(receipts, Disposition.ACKNOWLEDGE, on_lost=current.note_loss)
+            await self._flush_sources({feed.source: None}, current)
+
+
+async def _flush(source: FeedSource, _context: object) -> None:
+    await source.flush()
+
+
+def fitted_cause(cause: str) -> str:
+    return cause.encode(errors="replace")[:CAUSE_BYTES_MAX].decode(errors="ignore")
+
+
+def _dead_letter(delivered: Delivered, cause: str) -> Record:
+    assert delivered.record is not None, "the feed keeps records"
+    destination = delivered.feed.origin.destination
+    message = message_of(delivered.record, destination)
+    message.properties[FAILURE_CAUSE] = cause or "rejected"
+    if message.expires_at_ms:
+        message.properties["originalExpiration"] = message.expires_at_ms
+    message = replace(message, message_id=delivered.message_id, expires_at_ms=0)
+    return record_of(message, destination)

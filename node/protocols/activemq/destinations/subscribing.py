@@ -1,0 +1,296 @@
+"""Attaches a subscription to the queues and topics that its destination stands for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import NamedTuple
+
+from node.api.context import RequestContext
+from node.api.destination_directory import (
+    DEAD_LETTER_QUEUE,
+    DIRECT_SUFFIX,
+    Subscriber,
+    subscriber_of,
+)
+from node.api.destinations import NamedQueue, Topic, dead_letters
+from node.filters.selector import Selector
+from node.protocols.activemq.destinations.browsing import Browser, has_match
+from node.protocols.activemq.destinations.destination import Destination, Kind
+from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
+from node.protocols.activemq.destinations.feeds import Feed, FeedOrigin
+from node.protocols.activemq.destinations.naming import members_of, virtual_subscriber
+from node.protocols.activemq.destinations.parts import ClientParts
+from node.protocols.activemq.destinations.subscription import Subscription
+from node.protocols.activemq.destinations.temporaries import OwnTemporaries
+from node.rpc.errors import RequestRefused
+
+FEEDS_MAX = 1_000  # of one subscription
+_SKIPPED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND", "PERMISSION_DENIED")
+
+
+class _Wanted(NamedTuple):
+    """Names a queue or topic to read. Only one that the client has named `is_required`."""
+
+    storage: NamedQueue | Topic
+    destination: Destination
+    is_required: bool
+
+    @property
+    def key(self) -> str:
+        storage = self.storage
+        return storage.subscription_id if isinstance(storage, NamedQueue) else storage.topic_id
+
+
+class Subscribing:
+    """Serves one subscription, and follows the catalog for it if its sources can change.
+
+    Its methods raise DestinationError and RequestRefused.
+    """
+
+    def __init__(
+        self,
+        parts: ClientParts,
+        subscription: Subscription,
+        selector: Selector | None,
+        durable: Subscriber | None,
+    ) -> None:
+        self._parts = parts
+        self._api = parts.api.destinations
+        self._directory = self._api.directory
+        self._subscription = subscription
+        self._options = options = subscription.options
+        self._selector = selector
+        # The queues of a durable subscriber have its selector already.
+        self._queue_selector = selector.text if selector and not durable else ""
+        self._durable = durable
+        self._members = [one for one in members_of(options.destination) if not one.is_advisory]
+        self._subscribers = [durable] if durable else [*filter(None, map(virtual_subscriber, self._members))]
+        self._generation: tuple[int, ...] = ()
+        self._last_old_topic = 0  # Topics with higher numbers are younger than the subscription.
+        self._is_following = False
+
+    async def open(self, temporaries: OwnTemporaries) -> None:
+        await self._parts.patiently(self._create)
+        if self._options.is_browser and not any(one.is_topic for one in self._members):
+            self._browse()
+            return
+        self._last_old_topic = self._directory.last_topic_number
+        for member in self._members:
+            if member.is_temporary:
+                await self._attach_temporary(member, temporaries)
+        await self._attach_missing()
+        is_changeable = self._subscribers or any(one.is_pattern for one in self._members)
+        if is_changeable and not self._subscription.is_stopped:
+            self._subscription.on_stop.append(self._api.watch(self._catalog_changed))
+            self._catalog_changed()
+
+    async def _create(self, context: RequestContext) -> None:
+        has_pattern = any(member.is_pattern for member in self._members)
+        await self._api.catch_up(context, is_thorough=has_pattern)
+        for subscriber in self._subscribers:
+            await self._api.open_subscriber(subscriber, context)
+        for member in () if self._durable else self._members:
+            if member.is_temporary or member.is_pattern or virtual_subscriber(member):
+                continue
+            if member.is_topic:
+                await self._api.open_topic(member.name, context)
+            else:
+                await self._api.open_queue(member.name, context)
+
+    # --- what to read ----------------------------------------------------------------------------
+
+    def _wanted(self) -> dict[str, _Wanted]:
+        found = self._of_durable(self._durable) if self._durable else self._of_members()
+        wanted: dict[str, _Wanted] = {}
+        context = self._parts.new_context()
+        for one in found:
+            if isinstance(storage := one.storage, NamedQueue):
+                is_allowed = self._api.may_consume(storage.topic, storage.subscription, context)
+            else:
+                is_allowed = self._api.may_consume(storage.name, None, context)
+            if one.is_required or (is_allowed and one.key not in wanted):
+                wanted[one.key] = one
+        if len(wanted) > FEEDS_MAX:
+            text = f"a consumer may read {FEEDS_MAX} destinations, but {len(wanted)} match"
+            raise DestinationError(Problem.RESOURCE_LIMIT, text)
+        return wanted
+
+    def _of_durable(self, durable: Subscriber) -> Iterator[_Wanted]:
+        namespace = self._parts.namespace
+        if (own := self._directory.queue(namespace, durable.name)) is None:
+            raise _deleted(durable.name)
+        queues = self._directory.members(namespace, durable) if durable.has_members else {durable.topics[0]: own}
+        for name, queue in queues.items():
+            if queue is not None:
+                yield _Wanted(queue, Destination(Kind.TOPIC, name), name in durable.topics)
+
+    def _of_members(self) -> Iterator[_Wanted]:
+        namespace, directory = self._parts.namespace, self._directory
+        for member in self._members:
+            if member.kind is Kind.TOPIC and member.is_pattern:
+                for name, topic in directory.topics(namespace, member.name):
+                    yield _Wanted(topic, Destination(Kind.TOPIC, name), False)
+            elif member.kind is Kind.TOPIC:
+                if (found := directory.topic(namespace, member.name)) is None:
+                    raise _deleted(member.name)
+                yield _Wanted(found, member, True)
+            elif member.kind is Kind.QUEUE and member.is_pattern:
+                for queue in directory.queues(namespace, member.name):
+                    yield from self._of_queue(queue, is_required=False)
+            elif member.kind is Kind.QUEUE:
+                if (named := directory.queue(namespace, member.name)) is None:
+                    raise _deleted(member.name)
+                yield from self._of_queue(named, is_required=True)
+
+    def _of_queue(self, queue: NamedQueue, *, is_required: bool) -> Iterator[_Wanted]:
+        destination = Destination(Kind.QUEUE, queue.name)
+        yield _Wanted(queue, destination, is_required)
+        if subscriber_of(queue) is not None:
+            direct = self._directory.queue(self._parts.namespace, queue.name + DIRECT_SUFFIX)
+            if direct is not None:
+                yield _Wanted(direct, destination, False)
+
+    # --- attaching -------------------------------------------------------------------------------
+
+    def _catalog_changed(self) -> None:
+        if not self._is_following and self._generation != self._directory.generation:
+            self._is_following = True
+            self._parts.start(self._follow(), "subscription")
+
+    async def _follow(self) -> None:
+        subscription = self._subscription
+        try:
+            while self._generation != self._directory.generation and not subscription.is_stopped:
+                generation = self._directory.generation
+                for subscriber in self._subscribers:
+                    if subscriber.has_members:
+                        await self._parts.patiently(partial(self._api.add_members, subscriber.name))
+                await self._attach_missing()
+                self._generation = generation
+        except RequestRefused as refused:
+            subscription.fail(error_of(refused))
+        except DestinationError as error:
+            subscription.fail(error)
+        finally:
+            self._is_following = False
+
+    async def _attach_missing(self) -> None:
+        for key, wanted in self._wanted().items():
+            if key not in self._subscription.feeds and not self._subscription.is_stopped:
+                try:
+                    await self._parts.patiently(partial(self._attach, wanted))
+                except RequestRefused as refused:
+                    if wanted.is_required or refused.reason not in _SKIPPED:
+                        raise
+
+    async def _attach(self, wanted: _Wanted, context: RequestContext) -> None:
+        feed, storage = self._feed(_origin(wanted)), wanted.storage
+        if isinstance(storage, NamedQueue):
+            if storage.is_opening:
+                await self._api.find_queue(storage.name, context)
+            feed.keeps_records = not dead_letters(storage) and storage.name != DEAD_LETTER_QUEUE
+            feed.may_have_more = partial(self._may_have_more, storage, feed)
+            consumption = await self._parts.api.consuming.consume(
+                self._api.handle(storage),
+                feed,
+                context,
+                selector=self._queue_selector,
+                takes_over=self._options.is_exclusive,
+            )
+        else:
+            is_new = storage.number > self._last_old_topic and not storage.restored_by
+            consumption = await self._api.follow(
+                storage, feed, context, selector=self._selector, is_from_start=is_new
+            )
+        feed.attached(consumption)
+        self._subscription.add_feed(wanted.key, feed)
+
+    async def _attach_temporary(self, member: Destination, temporaries: OwnTemporaries) -> None:
+        queue = temporaries.queue(member)
+        if member.is_topic:
+            subscribers = temporaries.topic(member).subscribers
+            queue = self._api.open_mailbox(self._parts.owner)
+            subscribers[queue] = self._selector
+            self._subscription.on_stop.append(partial(subscribers.pop, queue))
+        feed = self._feed(FeedOrigin(queue.storage_id, member, True, queue=str(member)))
+        feed.checks_expiry, feed.keeps_records = True, not member.is_topic
+        consumption = await self._parts.api.consuming.consume(
+            queue,
+            feed,
+            self._parts.new_context(),
+            selector="" if member.is_topic else self._queue_selector,
+            takes_over=self._options.is_exclusive,
+        )
+        feed.attached(consumption)
+        feed.may_have_more = _nothing  # A queue in memory has delivered before `wake` returns.
+        self._subscription.add_feed(queue.storage_id, feed)
+
+    def _feed(self, origin: FeedOrigin) -> Feed:
+        options = self._options
+        is_no_local = options.is_no_local and origin.destination.is_topic
+        return Feed(
+            self._subscription,
+            origin,
+            self._parts.api.wall_ms,
+            priority=options.priority,
+            is_auto_ack=options.is_auto_ack,
+            own_prefix=f"{self._parts.connection_id}:" if is_no_local else "",
+        )
+
+    async def _may_have_more(self, queue: NamedQueue, feed: Feed) -> bool:
+        context = self._parts.new_context()
+        if (info := await self._api.handle(queue).describe(context, renew=False)) is None:
+            return False
+        if info.ready_messages and (
+            not self._queue_selector or await has_match(self._parts, queue, self._queue_selector)
+        ):
+            return True
+        # A message that is on its way here is no longer ready. It gets one more wait.
+        is_in_transit = info.unacknowledged_messages > feed.held and not feed.has_waited
+        feed.has_waited = is_in_transit
+        return is_in_transit
+
+    # --- browsing --------------------------------------------------------------------------------
+
+    def _browse(self) -> None:
+        if any(member.is_temporary for member in self._members):
+            raise DestinationError(Problem.UNSUPPORTED, "a temporary queue cannot be browsed")
+        browsers = []
+        for key, wanted in self._wanted().items():
+            queue = wanted.storage
+            assert isinstance(queue, NamedQueue)
+            self._api.require_consuming(queue, self._parts.new_context())
+            feed = self._feed(_origin(wanted))
+            feed.checks_expiry = True
+            browsers.append(browser := Browser(self._parts, queue, feed, self._queue_selector))
+            feed.attached(browser)
+            self._subscription.add_feed(key, feed)
+        if (task := self._parts.start(self._run_browsers(browsers), "browser")) is not None:
+            self._subscription.on_stop.append(task.cancel)
+
+    async def _run_browsers(self, browsers: list[Browser]) -> None:
+        await self._subscription.started()
+        try:
+            for browser in browsers:
+                await browser.run()
+        except RequestRefused as refused:
+            self._subscription.fail(error_of(refused))
+        else:
+            self._subscription.browsed()
+
+
+def _origin(wanted: _Wanted) -> FeedOrigin:
+    storage, destination, is_required = wanted
+    if isinstance(storage, NamedQueue):
+        names = storage.name, storage.topic, storage.subscription
+        return FeedOrigin(storage.topic_id, destination, is_required, *names)
+    return FeedOrigin(storage.topic_id, destination, is_required, topic=storage.name)
+
+
+def _deleted(name: str) -> DestinationError:
+    return DestinationError(Problem.INVALID_DESTINATION, f"{name} was deleted")
+
+
+async def _nothing() -> bool:
+    return False
