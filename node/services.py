@@ -61,6 +61,7 @@ from node.produce.unary import UnaryProduce
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.handlers import ClientOf, grpc_handlers, unlisted_client
 from node.protocols.grpc.origins import OriginOf, direct_origin
+from node.queues.following.readers import TopicReaders
 from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.declarations import QueueDeclarations
 from node.queues.replicated.directory import QueueDirectory
@@ -264,6 +265,7 @@ class Services:
             self._start_access_control(cluster, admission, authenticator, logins)
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
+        readers = TopicReaders(self._reading, router.catalog, wall_ms, self._tasks)
         fetching = FetchService(router, self._offsets, self._reading)
         coordinator = GroupCoordinator(cluster, router, access, self._objects, self._tasks)
         return BrokerApi(
@@ -295,7 +297,7 @@ class Services:
             routing=RoutingApi(self._routing, queues, admission, usage, disk),
             consuming=ConsumingApi(admission),
             destinations=DestinationApi(
-                self._queues, self._routing, router, admin.topics, admission, cluster.on_change
+                self._queues, self._routing, router, admin, readers, admission, cluster.on_change
             ),
             groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),

@@ -24,9 +24,8 @@ from node.api.destination_directory import (
     subscriber_of,
 )
 from node.api.following import FollowingApi
-from node.queues.following.readers import TopicReaders
-from node.api.rules import CREATE_TOPIC, AccessRule, denied, missing_right
 from node.api.named_queues import NamedQueueApi
+from node.api.rules import CREATE_TOPIC, AccessRule, denied, missing_right
 from node.auth.permissions import Action, Permission
 from node.consume.queue.config import subscription_config_of
 from node.metadata.partition_router import PartitionRouter
@@ -35,6 +34,7 @@ from node.metadata.topics.model import Topic
 from node.metadata.topics.names import escape
 from node.metadata.topics.subscription_settings import effective_config
 from node.metadata.topics.topic_settings import settings_of
+from node.queues.following.readers import TopicReaders
 from node.queues.handle import QueueHandle
 from node.queues.replicated.directory import NamedQueue
 from node.queues.service import NamedQueues
@@ -108,7 +108,9 @@ class DestinationApi:
         self._router = router
         self._catalog = router.catalog
         self._admission = admission
-        self._create_topic = admission.change("CreateTopic", admin.topics.create_topic, CREATE_TOPIC)
+        self._create_topic = admission.change(
+            "CreateTopic", admin.topics.create_topic, CREATE_TOPIC
+        )
         self._delete_topic = admission.change(
             "DeleteTopic", self._delete_unused_topic, AccessRule(Action.DELETE, "name")
         )

@@ -119,7 +119,9 @@ class TopicCursor:
             offset, record = batch.records[self._next]
             self._step(batch)
             spent_us += 1 if selector is None else selector.cost_us
-            ends_ms = batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
+            ends_ms = (
+                batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
+            )
             is_live = not 0 < ends_ms <= now_ms
             if is_live and (selector is None or selector.matches(selector_lookup(record))):
                 spent_us += _RECORD_US

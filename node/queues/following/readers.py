@@ -82,7 +82,11 @@ class TopicReaders:
     """
 
     def __init__(
-        self, reading: ReadService, catalog: TopicTables, wall_ms: Callable[[], int], tasks: TaskGroup
+        self,
+        reading: ReadService,
+        catalog: TopicTables,
+        wall_ms: Callable[[], int],
+        tasks: TaskGroup,
     ) -> None:
         self.wall_ms = wall_ms
         self._reading = reading

@@ -44,6 +44,14 @@ class ExclusiveQueue:
     def is_single_active(self) -> bool:
         return self._own().config.single_active_consumer
 
+    @property
+    def is_closed(self) -> bool:
+        return self._own().is_closed
+
+    def close(self) -> None:
+        """Deletes the queue at once. Its name leaves the catalog in the background."""
+        self._own().close()
+
     def source(self, priority: int) -> MessageSource:
         return self._own()
 

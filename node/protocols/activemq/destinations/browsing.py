@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any
 
 from node.api.consuming import Disposition, SourcedMessage
-from node.protocols.activemq.destinations.feeds import Feed
 from node.api.destinations import NamedQueue
 from node.api.topology import BYTES_LIMIT
+from node.protocols.activemq.destinations.feeds import Feed
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
@@ -59,7 +59,10 @@ async def has_match(parts: ClientParts, queue: NamedQueue, selector: str) -> boo
 async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> bool:
     """Returns False if the record has been consumed and removed meanwhile."""
     request = pb.GetRecordRequest(
-        topic=topic, partition=found.partition, offset=found.offset, max_message_bytes=2 * BYTES_LIMIT
+        topic=topic,
+        partition=found.partition,
+        offset=found.offset,
+        max_message_bytes=2 * BYTES_LIMIT,
     )
     try:
         response = await parts.patiently(partial(parts.api.admin.get_record, request))

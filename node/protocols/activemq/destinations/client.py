@@ -181,7 +181,9 @@ class Client:
         if client_id == self._client_id and name in self._durables:
             raise DestinationError(Problem.ILLEGAL_STATE, "Durable consumer is in use")
         with as_errors():
-            stored = await self._parts.patiently(partial(self._stored, durable_queue(client_id, name)))
+            stored = await self._parts.patiently(
+                partial(self._stored, durable_queue(client_id, name))
+            )
             if stored is None:
                 text = f"No durable subscription exists for clientID: {client_id} and name: {name}"
                 raise DestinationError(Problem.INVALID_DESTINATION, text)
@@ -269,7 +271,9 @@ class Client:
     def knows_temporary(self, destination: Destination) -> bool:
         """Returns whether a temporary destination exists, as far as this node knows."""
         try:
-            return self._api.directory.exclusive(self._parts.namespace, str(destination)) is not None
+            return (
+                self._api.directory.exclusive(self._parts.namespace, str(destination)) is not None
+            )
         except RequestRefused:  # Nothing can have this name.
             return False
 

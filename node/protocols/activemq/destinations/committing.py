@@ -69,7 +69,9 @@ async def _commit_atomically(
                     request = enlisted.enter_context(feed.source.enlist(receipts, disposition))
                 if request is not None:
                     acks.append(_with_cause(request, cause))
-                afterwards.append((part, disposition if request is None else Disposition.COMMITTED, cause))
+                afterwards.append(
+                    (part, disposition if request is None else Disposition.COMMITTED, cause)
+                )
         await _store(transaction.messages, acks, parts, sender)
     return afterwards
 

@@ -135,7 +135,9 @@ class Feed:
         record, count, receipt = sourced
         message = message_of(record, self.origin.destination)
         if not message.message_id:
-            message.message_id = generated_id(self.origin.storage_id, *self.source.place_of(receipt))
+            message.message_id = generated_id(
+                self.origin.storage_id, *self.source.place_of(receipt)
+            )
         is_own = self._own_prefix and message.message_id.startswith(self._own_prefix)
         if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):
             self._skip(receipt)

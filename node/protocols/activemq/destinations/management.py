@@ -89,7 +89,9 @@ async def _schedules(parts: ClientParts) -> AsyncIterator[_Job]:
         page = await parts.patiently(partial(api.list_schedules, request))
         for one in page.schedules:
             topic = one.topic.partition("/")[2]
-            destination = Destination(Kind.TOPIC, (unescape(topic) or topic).removesuffix(TOPIC_SUFFIX))
+            destination = Destination(
+                Kind.TOPIC, (unescape(topic) or topic).removesuffix(TOPIC_SUFFIX)
+            )
             if one.queue:
                 destination = Destination(Kind.QUEUE, one.queue.removesuffix(DIRECT_SUFFIX))
             cancellation = schedules_pb2.CancelScheduleRequest(schedule_id=one.schedule_id)
@@ -117,7 +119,9 @@ async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIter
             )
             value = next(one.value for one in found.record.headers if one.name == JOB_ID)
             cancel = partial(parts.api.admin.cancel_records, cancellation)
-            yield _Job(value.decode(errors="replace"), found.due_at_ms, destination, found.record, cancel)
+            yield _Job(
+                value.decode(errors="replace"), found.due_at_ms, destination, found.record, cancel
+            )
 
 
 async def _queues_with_delays(parts: ClientParts) -> AsyncIterator[NamedQueue]:

@@ -18,14 +18,18 @@ from node.protocols.activemq.destinations.errors import DestinationError, Proble
 CLIENT_ID_PREFIX = "client-id://"
 SCHEDULER = "ActiveMQ.Scheduler.Management"
 
-_VIRTUAL = re.compile(rf"({re.escape(VIRTUAL_PREFIX)}(?![*>]\.)[^.]+\.)(VirtualTopic\..+)", re.DOTALL)
+_VIRTUAL = re.compile(
+    rf"({re.escape(VIRTUAL_PREFIX)}(?![*>]\.)[^.]+\.)(VirtualTopic\..+)", re.DOTALL
+)
 
 
 def members_of(destination: Destination) -> tuple[Destination, ...]:
     """Returns the members of a destination. Raises DestinationError for a reserved name."""
     parts = destination.parts()
     for _, name in parts:
-        is_reserved = name.startswith((DURABLE_PREFIX, CLIENT_ID_PREFIX, "temp-queue://", "temp-topic://"))
+        is_reserved = name.startswith(
+            (DURABLE_PREFIX, CLIENT_ID_PREFIX, "temp-queue://", "temp-topic://")
+        )
         if is_reserved or name.endswith((QUEUE_SUFFIX, TOPIC_SUFFIX, DIRECT_SUFFIX)):
             raise DestinationError(Problem.INVALID_DESTINATION, f"the name {name} is reserved")
     return parts

@@ -133,7 +133,9 @@ def message_of(record: Record, destination: Destination, *, is_due: bool = True)
     return message
 
 
-def _finish_properties(message: Message, record: Record, details: _Details, *, is_due: bool) -> None:
+def _finish_properties(
+    message: Message, record: Record, details: _Details, *, is_due: bool
+) -> None:
     properties = message.properties
     for name in details.nested:
         if isinstance(value := properties.get(name), str):

@@ -85,11 +85,13 @@ def _timing(message: Message) -> ScheduleTiming:
     cron = _standard_cron(str(message.properties.get(CRON) or ""))
     if cron and not repeat:
         return ScheduleTiming(cron=cron)
-    return ScheduleTiming(delay_ms=delay_ms or period_ms, period_ms=period_ms, repeat=repeat, cron=cron)
+    return ScheduleTiming(
+        delay_ms=delay_ms or period_ms, period_ms=period_ms, repeat=repeat, cron=cron
+    )
 
 
 def _standard_cron(text: str) -> str:
-    """For ActiveMQ, `/n` selects the multiples of n, whereas crontab counts from the first value."""
+    """For ActiveMQ, `/n` selects the multiples of n. In a crontab it counts from the first."""
     if not text.isascii():
         raise DestinationError(Problem.INVALID_MESSAGE, f"{CRON} must be ASCII")
     fields = text.split()

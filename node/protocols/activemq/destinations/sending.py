@@ -150,7 +150,9 @@ class Sender:
             self._collect(one, done)
         return self._schedule_all(schedules, done) if schedules else None
 
-    async def _schedule_all(self, requests: list[CreateScheduleRequest], done: SendListener) -> None:
+    async def _schedule_all(
+        self, requests: list[CreateScheduleRequest], done: SendListener
+    ) -> None:
         for request in requests:
             try:
                 await self.schedule(request)

@@ -36,7 +36,9 @@ class Destinations:
         """Serves a connection that has logged in. Its id is unique in the cluster, except that a
         client which fails over keeps it. After `on_lost`, the adapter must close the connection."""
         context, api = new_context(), self._api
-        owner = api.queues.new_owner(lambda why: on_lost(DestinationError(Problem.UNAVAILABLE, why)))
+        owner = api.queues.new_owner(
+            lambda why: on_lost(DestinationError(Problem.UNAVAILABLE, why))
+        )
         # Other clients learn the connection id, so it does not suffice for a takeover.
         identity = repr((context.principal.name, connection_id))
         owner.claimant = hashlib.sha256(identity.encode()).digest()[:16]

@@ -24,7 +24,7 @@ _SOURCES_MAX = 256
 class _Round:
     """Collects the settlements between two flushes."""
 
-    __slots__ = ("tasks", "failure", "sources")
+    __slots__ = ("failure", "sources", "tasks")
 
     def __init__(self) -> None:
         self.sources: dict[FeedSource, None] = {}

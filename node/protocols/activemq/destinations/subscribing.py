@@ -65,7 +65,9 @@ class Subscribing:
         self._queue_selector = selector.text if selector and not durable else ""
         self._durable = durable
         self._members = [one for one in members_of(options.destination) if not one.is_advisory]
-        self._subscribers = [durable] if durable else [*filter(None, map(virtual_subscriber, self._members))]
+        self._subscribers = (
+            [durable] if durable else [*filter(None, map(virtual_subscriber, self._members))]
+        )
         self._generation: tuple[int, ...] = ()
         self._last_old_topic = 0  # Topics with higher numbers are younger than the subscription.
         self._is_following = False
@@ -120,7 +122,11 @@ class Subscribing:
         namespace = self._parts.namespace
         if (own := self._directory.queue(namespace, durable.name)) is None:
             raise _deleted(durable.name)
-        queues = self._directory.members(namespace, durable) if durable.has_members else {durable.topics[0]: own}
+        queues = (
+            self._directory.members(namespace, durable)
+            if durable.has_members
+            else {durable.topics[0]: own}
+        )
         for name, queue in queues.items():
             if queue is not None:
                 yield _Wanted(queue, Destination(Kind.TOPIC, name), name in durable.topics)

@@ -110,7 +110,9 @@ class Subscription:
         """Treats messages that have expired in the client like those that expire in their queue."""
         taken = self._take(tag, cumulative, first)
         for one in taken:
-            disposition = Disposition.ACKNOWLEDGE if one[1].feed.keeps_records else Disposition.REJECT
+            disposition = (
+                Disposition.ACKNOWLEDGE if one[1].feed.keeps_records else Disposition.REJECT
+            )
             self._settle([one], disposition, "Message Expired")
         self.resume()
         return len(taken)
