@@ -1,1 +1,1 @@
-"""Publishes records later or repeatedly. See docs/internals/schedules.md."""
+"""Publishes records later or repeatedly. See docs/guides/schedules.md."""
