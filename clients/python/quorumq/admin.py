@@ -316,10 +316,12 @@ class Admin(ServiceCalls):
         key: bytes | None = None,
         header: tuple[str, bytes | None] | None = None,
         start: Start = "earliest",
+        selector: str = "",
     ) -> AsyncIterator[pb.BrowsedRecord]:
         """What a queue subscription has not settled, by partition and offset: those in one of
         `states` (RecordState), with this key, with a header of this name and, unless None, this
-        value. It begins at `start` in each partition, and delivers nothing."""
+        value, and that match `selector`. It begins at `start` in each partition, and delivers
+        nothing."""
         name, value = header or ("", None)
         request = pb.BrowseRecordsRequest(
             topic=topic,
@@ -329,6 +331,7 @@ class Admin(ServiceCalls):
             key=key,
             header_name=name,
             header_value=value,
+            selector=selector,
             start=None if start == "earliest" else start_position(start),
         )
         async for page in self._pages(methods.BROWSE_RECORDS, request):

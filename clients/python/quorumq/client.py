@@ -160,6 +160,7 @@ class Client:
         session_timeout_ms: Duration = 30_000,
         priority: int = 0,
         name: str = "",
+        selector: str = "",
         max_message_bytes: int = MAX_MESSAGE_BYTES,
         timeout_ms: Duration = 30_000,
         on_assigned: PartitionListener | None = None,
@@ -174,6 +175,8 @@ class Client:
         as the subscription says; it is extended for up to `max_processing_ms`.
         `session_timeout_ms`: silent for so long, it loses what it holds. `priority`: 0 to 9, of a
         queue; consumers with a higher one are served first. `name` is for people.
+        `selector`: an SQL-92 condition on headers, such as "region = 'eu'"; the other records of a
+        queue stay for other consumers.
         `timeout_ms`: how long to try to reach a node before an error is raised. `on_assigned`,
         `on_revoked`: told the partitions of a stream subscription that come and go."""
         consumer = Consumer(
@@ -187,6 +190,7 @@ class Client:
             session_timeout_ms=session_timeout_ms,
             priority=priority,
             name=name,
+            selector=selector,
             max_message_bytes=max_message_bytes,
             timeout_ms=timeout_ms,
             on_assigned=on_assigned,
@@ -294,13 +298,14 @@ class Client:
         wait_ms: Duration = 0,
         lease_ms: Duration | None = None,
         key_runs: bool = False,
+        selector: str = "",
         timeout_ms: Duration = 30_000,
     ) -> list[PulledRecord]:
         """Some records of a queue subscription without a consumer; none if none came within
         `wait_ms`, at most 60,000. They are this caller's for `lease_ms`, None = as the subscription
         says, or 30 s. Give their receipts to `settle`. `timeout_ms`: how long to try to reach a
         node. With `key_runs`, a queue that is ordered by key may return several records of one key,
-        which must be processed in order."""
+        which must be processed in order. `selector` is as for `consumer`."""
         request = messaging_pb2.PullRequest(
             topic=topic,
             subscription=subscription,
@@ -308,6 +313,7 @@ class Client:
             wait_ms=milliseconds("wait_ms", wait_ms),
             lease_ms=milliseconds("lease_ms", lease_ms),
             key_runs=key_runs,
+            selector=selector,
         )
         pulling = pull(self.connection, request, timeout_s=seconds("timeout_ms", timeout_ms))
         if self._spans is None:
