@@ -12,6 +12,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from node.entries.index import shown_id
+from node.filters.jms_fields import selector_lookup
+from node.filters.selector import compile_selector
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
@@ -33,6 +35,7 @@ _LOOK_S = 1.0
 # Of one step, between which the loop goes on.
 _RECORDS_AT_ONCE = 1_000
 _ROWS_AT_ONCE = 10_000
+_SELECTOR_US = 10_000
 
 _NEVER_LEASED = Waiting(0, 0, History(), 0)
 
@@ -53,7 +56,9 @@ async def browse(
     on. Raises CorruptRow, CorruptEntry."""
     response, store = pb.BrowseRecordsResponse(), local.store
     position, looked_at, size = int(request.page_token), 0, 0
-    within = Deadline(_LOOK_S)
+    within, at_once = Deadline(_LOOK_S), _RECORDS_AT_ONCE
+    if request.selector:
+        at_once = max(1, min(at_once, _SELECTOR_US // compile_selector(request.selector).cost_us))
     while looked_at < _RECORDS_LOOKED_AT_MAX and within.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
@@ -67,7 +72,7 @@ async def browse(
         if columns.subscription_id not in ("", queue.subscription_id):  # it came back to another
             position, looked_at = stored.row.next_offset, looked_at + stored.row.record_count
             continue
-        end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
+        end = min(begin + at_once, stored.row.next_offset, store.machine.next_offset)
         if len(rows) == _RECORDS_AT_ONCE:  # of the others nothing is known here
             end = min(end, rows[-1].offset + 1)
         bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
@@ -90,6 +95,8 @@ async def browse(
                 response.next_page_token = str(offset + 1)
                 return response
         position, looked_at = end, looked_at + end - begin
+        if request.selector:
+            await asyncio.sleep(0)
     response.next_page_token = str(position)
     return response
 
@@ -157,6 +164,11 @@ def _is_wanted(request: pb.BrowseRecordsRequest, shown: pb.BrowsedRecord, body: 
     if request.header_name:
         values = [header.value for header in record.headers if header.name == request.header_name]
         if not values or (request.HasField("header_value") and request.header_value not in values):
+            return False
+    if request.selector:
+        # A waiting record is judged as it would be for its next delivery.
+        count = shown.delivery_count + (shown.state != pb.RECORD_STATE_LEASED)
+        if not compile_selector(request.selector).matches(selector_lookup(record, count)):
             return False
     if len(body) <= _RECORD_BYTES_MAX:
         shown.record.CopyFrom(record)

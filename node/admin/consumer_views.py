@@ -118,7 +118,10 @@ class ConsumerViews:
         for session_id in nsmallest(request.page_size, session_ids):
             number = queue.session_numbers[session_id]
             session, (node_id, silent_ms) = queue.sessions[number], leader.sessions.activity(number)
+            consumer, groups = leader.consumers.get(session_id), leader.scheduler.backlog.groups
             response.sessions.add(
+                selector="" if consumer is None else consumer.selector,
+                message_groups=0 if groups is None else groups.count(number),
                 session_id=session_id,
                 consumer_name=session.consumer_name,
                 node_id=node_id,
@@ -226,6 +229,8 @@ def merge_session(known: pb.SessionInfo, other: pb.SessionInfo) -> None:
     if known is other:
         return
     known.consumer_name = known.consumer_name or other.consumer_name
+    known.selector = known.selector or other.selector
+    known.message_groups += other.message_groups
     known.partitions.extend(other.partitions)
     known.leased_records += other.leased_records
     known.silent_ms = min(known.silent_ms, other.silent_ms)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from cluster import features
 from node.admin.browsing import BYTES_MAX
 from node.admin.consumers import queue_subscription
 from node.admin.partition_pages import place_of, place_token
 from node.admin.record_views import RecordViews
+from node.consume.selectors import check_selector
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
@@ -44,6 +46,9 @@ class AdminRecords:
         within = Deadline(BROWSE_S)
         if request.HasField("start"):
             check_start("start", request.start)
+        if request.selector:
+            check_selector("selector", request.selector)
+            await self._router.ensure_cluster_version(features.SELECTORS)
         first, offset = place_of(request.page_token)
         topic, row = await queue_subscription(self._access, request, deadline)
         last = topic.partitions - 1

@@ -134,6 +134,8 @@ class AdminSubscriptions:
         """Nodes of older software would ignore these settings. Raises RequestRefused."""
         if config.dead_letter_expired or config.idle_expiry_ms:
             await self._router.ensure_cluster_version(features.EXPIRY)
+        if settings.uses_selection(config):
+            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
         if settings.uses_lease_options(config):
             await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
 
@@ -168,8 +170,9 @@ class AdminSubscriptions:
         new = merged(old, request.config, request.update_mask)
         if new.kind != old.kind:
             raise settings.bad_config("config.kind", "is fixed at creation")
-        if new.ordered_by_key != old.ordered_by_key:
-            raise settings.bad_config("config.ordered_by_key", "is fixed at creation")
+        for name in ("ordered_by_key", "message_groups"):
+            if getattr(new, name) != getattr(old, name):
+                raise settings.bad_config(f"config.{name}", "is fixed at creation")
         settings.check(new, topic=request.topic)
         return t.AlterSubscription(
             subscription_id=subscription_id,

@@ -13,11 +13,13 @@ from node.auth.permissions import Action
 from node.auth.quotas import PrincipalQuotas, Traffic
 from node.consume.push.source import (
     ConsumerConflict,
+    ConsumerOptions,
     Disposition,
     MessageSource,
     PushReceiver,
     SourcedMessage,
 )
+from node.consume.selectors import check_selector
 from node.queues.handle import QueueHandle
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
@@ -116,15 +118,20 @@ class ConsumingApi:
         *,
         is_exclusive: bool = False,
         selector: str = "",
+        takes_over: bool = False,
     ) -> Consumption:
         """Attaches a consumer, once the leaders of a replicated queue have accepted it.
 
         It receives only the messages that match its `selector`, if it has one.
+        ConsumerOptions explains `takes_over`.
         """
+        options = ConsumerOptions(selector, takes_over)
         with AS_REFUSALS:
             ticket = await self._admission.admit("Consume", context)
             try:
-                source = await self._source(queue, ticket, receiver.priority)
+                if selector:
+                    check_selector("selector", selector)
+                source = await self._source(queue, ticket, receiver.priority, options)
                 if is_exclusive and queue.is_single_active:
                     raise ConsumerConflict
             except BaseException:
@@ -132,7 +139,7 @@ class ConsumingApi:
                 raise
             consumption = Consumption(source, receiver, ticket, self._quotas)
             try:
-                await source.attach(consumption, is_exclusive=is_exclusive)
+                await source.attach(consumption, is_exclusive=is_exclusive, options=options)
                 if ticket.revocation is not None:
                     raise ticket.revocation
             except BaseException:
@@ -155,8 +162,14 @@ class ConsumingApi:
                 self._quotas.charge(context.principal, Traffic.CONSUME, message.record.ByteSize())
             return source, message, ready
 
-    async def _source(self, queue: QueueHandle, ticket: Ticket, priority: int) -> MessageSource:
+    async def _source(
+        self,
+        queue: QueueHandle,
+        ticket: Ticket,
+        priority: int,
+        options: ConsumerOptions | None = None,
+    ) -> MessageSource:
         if queue.resource:
             needed = queue_right(Action.CONSUME, queue.key, queue, ticket.context)
             await self._admission.authorize(ticket, None, lambda *_: (needed,))
-        return queue.source(priority)
+        return queue.source(priority, options)

@@ -22,6 +22,7 @@ from node.consume.dead_letters.redrive_coordinator import RedriveCoordinator
 from node.consume.dead_letters.redriver import Redriver
 from node.consume.idle_subscriptions import IdleSubscriptions
 from node.consume.push.sources import ReplicatedSources
+from node.consume.queue.leader.census import TAKEOVER_PREFIX
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import subscription_of
 from node.consume.queue.session.heartbeats import HeartbeatRelay
@@ -31,6 +32,7 @@ from node.consume.queue.session.session import ConsumeSession
 from node.consume.queue.session.settlements import SettlementForwarder
 from node.consume.queue.session.supply_feed import DemandPools
 from node.consume.queue.settings import settings_in_force
+from node.consume.selectors import check_selector
 from node.consume.stream.owners import PartitionOwners
 from node.consume.stream.session import StreamSession
 from node.metadata.catalog_access import CatalogAccess
@@ -118,6 +120,8 @@ class ConsumeService:
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
         await refuse_active_group(self._access, topic, subscription)
         request = self._session_request(opened, topic, subscription)
+        if opened.selector:
+            await self._router.ensure_cluster_version(features.SELECTORS)
         stream = self._stream(request, call, send, self._draining)
         if subscription.kind is SubscriptionKind.STREAM:
             member = StreamSession(
@@ -131,13 +135,18 @@ class ConsumeService:
 
     @asynccontextmanager
     async def _shared_session(
-        self, opened: pb.OpenSession, send: Send[wire.ConsumeResponse]
+        self, opened: pb.OpenSession, send: Send[wire.ConsumeResponse], takes_over: bool
     ) -> AsyncIterator[ConsumeSession]:
         """Builds the session that the consumers of protocol adapters share on this node."""
-        await self._router.ensure_cluster_version(features.DECLARED_QUEUES)
+        is_selective = takes_over or opened.selector
+        version = features.SELECTORS if is_selective else features.DECLARED_QUEUES
+        await self._router.ensure_cluster_version(version)
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
         request = self._session_request(opened, topic, subscription)
         request.consumer.consumer_name = f"shared by node {self._router.node_id}"
+        if takes_over:
+            prefix = f"{TAKEOVER_PREFIX}{request.consumer.opened_at_ms:015d}-"
+            request.consumer.session_id = prefix + request.consumer.session_id
         # Closing connections still need the session to return their messages, so it never drains.
         stream = self._stream(request, None, send, draining=asyncio.Event())
         with self._queue_session(request, stream, own.Presence()) as session:
@@ -259,6 +268,11 @@ class ConsumeService:
             raise bad_request("open.priority", f"{opened.priority} is above {PRIORITY_MAX}")
         if opened.priority and subscription.kind is SubscriptionKind.STREAM:
             raise bad_request("open.priority", f"{subscription.name} is of kind STREAM: has none")
+        if opened.selector:
+            if subscription.kind is SubscriptionKind.STREAM:
+                text = f"{subscription.name} is of kind STREAM, whose consumers read every record"
+                raise bad_request("open.selector", text)
+            check_selector("open.selector", opened.selector)
         consumer = own.OpenConsumer(
             subscription_id=subscription.subscription_id,
             session_id=opened.session_id or self._new_session_id(),
@@ -271,6 +285,7 @@ class ConsumeService:
             opened_at_ms=self._wall_ms(),
             priority=opened.priority,
             is_pooled=True,
+            selector=opened.selector,
         )
         partitions = requested_partitions(opened.partitions, topic)
         return SessionRequest(opened, topic, subscription, consumer, partitions)

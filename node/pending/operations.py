@@ -199,7 +199,7 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
     """Counts a read as a use of the queue, or refuses it if the queue promises an order or
     exclusive use, which a consumer without a connection cannot honour."""
     settings = leader.settings()
-    for name in ("ordered_by_key", "single_active_consumer"):
+    for name in ("ordered_by_key", "message_groups", "single_active_consumer"):
         if getattr(settings, name):
             text = f"a Redis client cannot read a subscription with the setting {name}"
             raise RequestRefused("BAD_REQUEST", text)

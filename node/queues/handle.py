@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from node.consume.push.source import MessageSource
+from node.consume.push.source import ConsumerOptions, MessageSource
 from node.queues.spec import QueueSpec
 from node.rpc.call import Call
 from node.rpc.errors import RequestRefused
@@ -33,8 +33,9 @@ class QueueHandle(Protocol):
     def shows_delivery_count(self) -> bool:
         """Returns whether consumers are told how often a message has been delivered."""
 
-    def source(self, priority: int) -> MessageSource:
-        """Returns the queue's messages. The caller must call `attach` or `take` at once."""
+    def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
+        """Returns the queue's messages. The caller must call `attach` at once, with the same
+        options, or `take` if there are none."""
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
         """Returns the settings and counts. With `renew`, this counts as a use of the queue."""

@@ -7,7 +7,10 @@ from dataclasses import dataclass
 from zlib import crc32
 
 from node.consume.queue.leader.queue_leader import QueueLeader
-from node.filters.cel import record_filter
+from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.filters.jms_fields import selector_lookup
+from node.filters.records import record_predicate
+from node.filters.selector import compile_selector
 from node.filters.subjects import SubjectTrie
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.queue import Queue
@@ -35,7 +38,8 @@ def is_excluded(settings: QueueSettings, record: records_pb2.Record) -> bool:
         trie.add(settings.subject_filter)
         if not trie.match(record.subject)[0]:
             return True
-    return bool(settings.filter) and not record_filter(settings.filter)(record)
+    is_wanted = record_predicate(settings.filter, settings.selector)
+    return is_wanted is not None and not is_wanted(record)
 
 
 def queue_waits(
@@ -45,6 +49,7 @@ def queue_waits(
     waits = [*_time_waits(subject, settings)]
     if leader is not None:
         waits += _policy_waits(subject, leader)
+        waits += _group_waits(subject, leader)
     if queue.is_backpressured:
         text = (
             f"Leasing is paused until {queue.dead_letter_records} pending dead letters have"
@@ -82,7 +87,8 @@ def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceW
 
 def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
     backlog, row_id, row = leader.scheduler.backlog, subject.row_id, subject.row
-    if leader.planner.update_hold():
+    is_held = leader.planner.update_hold()
+    if is_held or (leader.scheduler.holds_groups and subject.record.HasField("key")):
         text = (
             "The partition was added to the topic, and delivers once the older partitions are"
             " settled up to their boundary offsets."
@@ -104,13 +110,48 @@ def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWai
         yield pb.TraceWait(reason=pb.WAIT_REASON_NEEDS_ISOLATION, message=text)
 
 
+def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
+    groups, record = leader.scheduler.backlog.groups, subject.record
+    group = groups.find(crc32(record.key)) if groups and record.HasField("key") else None
+    if group is None or leader.scheduler.holds_groups:
+        return
+    session = leader.queue.sessions.get(group.session)
+    owner = None if session is None else leader.consumers.get(session.session_id)
+    if group.blocks and subject.row.due_at_ms <= subject.now_ms:
+        text = (
+            "Another record of its message group waits for its retry or a transaction, or is too"
+            " large for the group's consumer."
+        )
+    elif session is None:
+        return
+    elif owner is not None and not _selects(owner, subject):
+        text = f"Its message group belongs to session {session.session_id}, which skips it."
+    elif owner is None or not owner.records_left:
+        state = "is not connected or pulling" if owner is None else "has no room for it"
+        text = f"Its message group belongs to session {session.session_id}, which {state}."
+    else:
+        return
+    yield pb.TraceWait(reason=pb.WAIT_REASON_GROUP_BUSY, message=text)
+
+
+def _selects(consumer: AttachedConsumer, subject: Subject) -> bool:
+    if not consumer.selector:
+        return True
+    lookup = selector_lookup(subject.record, subject.row.history.delivery_count + 1)
+    return compile_selector(consumer.selector).matches(lookup)
+
+
 def _consumer_waits(
     subject: Subject, settings: QueueSettings, leader: QueueLeader, *, is_ready: bool
 ) -> Iterator[pb.TraceWait]:
     consumers = [consumer for consumer in leader.consumers if consumer.detached is None]
+    connected, consumers = consumers, [one for one in consumers if _selects(one, subject)]
     # A long poll is only a watcher until there are ready records, and would take this one if it
     # were ready. Likewise, credit comes to a partition only for ready records.
-    if not consumers and (is_ready or not leader.supply.watchers):
+    if connected and not consumers:
+        text = f"It matches the selector of no consumer. Connected: {len(connected)}."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_NOT_SELECTED, message=text)
+    elif not consumers and (is_ready or not leader.supply.watchers):
         text = "No consumer is connected or pulling."
         if sessions := len(leader.queue.sessions):
             text += f" Sessions of earlier pulls or of disconnected consumers: {sessions}."

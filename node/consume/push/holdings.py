@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
@@ -22,10 +22,12 @@ _ACTIONS: dict[Disposition | None, dict[str, Any]] = {
     Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
     Disposition.REQUEUE: {"release": pb.Release()},
     Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason="rejected")},
+    Disposition.RETURN: {"release": pb.Release(undelivered=True)},
     None: {"release": pb.Release(undelivered=True)},
 }
 
-UnsentSettlement = tuple[int, Disposition | None, int]  # lease, action, offset
+Action = Disposition | str | None  # Text is the reason of a rejection.
+UnsentSettlement = tuple[int, Action, int]  # lease, action, offset
 
 
 @dataclass(slots=True, eq=False)
@@ -55,6 +57,8 @@ class PartitionHoldings:
         # While the partition is paused, this is the number of ticks that it has waited.
         self.paused_ticks: int | None = None
         self.is_returning = False  # Arrivals would overtake records that were given back.
+        # `queued` before and after some settlements, and what to call if they may be lost.
+        self.watchers: deque[tuple[int, int, Callable[[], None]]] = deque()
 
     @property
     def awaits_quiet(self) -> bool:
@@ -92,19 +96,27 @@ class PartitionHoldings:
         self, request: pb.Settle | pb.AckRequest, entries: Iterable[UnsentSettlement]
     ) -> None:
         """Adds one settlement for each lease and action to the request."""
-        by_lease: dict[tuple[int, Disposition | None], list[int]] = {}
+        by_lease: dict[tuple[int, Action], list[int]] = {}
         for key, same in groupby(entries, itemgetter(0, 1)):
             by_lease.setdefault(key, []).extend(map(itemgetter(2), same))
         for (lease_id, action), offsets in by_lease.items():
-            added = request.settlements.add(
-                partition=self.partition, lease_id=lease_id, **_ACTIONS[action]
-            )
+            if isinstance(action, str):
+                fields: dict[str, Any] = {"dead_letter": pb.DeadLetter(reason=action)}
+            else:
+                fields = _ACTIONS[action]
+            added = request.settlements.add(partition=self.partition, lease_id=lease_id, **fields)
             for first, last in _runs(sorted(offsets)):
                 added.ranges.add(first=first, last=last)
 
-    def confirm(self) -> None:
+    def confirm(self, *, is_lost: bool = False) -> None:
+        """Completes the request in flight. `is_lost` means that a part of it had no effect."""
         self.in_flight = None
         self.confirmed += self._in_flight_records
+        for first, _, on_lost in list(self.watchers) if is_lost else ():
+            if first < self.confirmed:
+                on_lost()
+        while self.watchers and self.watchers[0][1] <= self.confirmed:
+            self.watchers.popleft()
 
 
 def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:

@@ -12,7 +12,13 @@ from typing import Any
 from node.consume.push.holdings import PartitionHoldings, UnsentSettlement
 from node.consume.push.roster import ConsumerRoster
 from node.consume.push.shared_session import BUFFER_BYTES_MAX, SharedSession
-from node.consume.push.source import Disposition, PushReceiver, SourcedMessage
+from node.consume.push.source import (
+    NO_OPTIONS,
+    ConsumerOptions,
+    Disposition,
+    PushReceiver,
+    SourcedMessage,
+)
 from node.consume.queue.scheduling.lease_ahead import (
     PROMPT_S,
     PROMPT_STREAK,
@@ -39,6 +45,7 @@ class ReplicatedSource:
 
     Calls only record what has happened. One `_turn` per iteration of the event loop then delivers,
     adjusts the window and sends settlements. `names` is a request that only names the queue.
+    A source that `is_private` has one consumer at a time.
     """
 
     def __init__(
@@ -49,7 +56,9 @@ class ReplicatedSource:
         wall_ms: Callable[[], int],
         *,
         priority: int,
+        is_private: bool = False,
     ) -> None:
+        self._is_private = is_private
         self.roster = ConsumerRoster()
         self.failure: RequestRefused | None = None
         self.uses = 0  # The owner compares this to find out whether the source is idle.
@@ -74,7 +83,10 @@ class ReplicatedSource:
 
     # --- consumers -------------------------------------------------------------------------------
 
-    async def attach(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        """Ignores the options, which have chosen this source and are those of its session."""
         self.uses += 1
         self._follow_settings()
         self.roster.join(receiver, is_exclusive=is_exclusive)
@@ -111,16 +123,33 @@ class ReplicatedSource:
     async def count_ready(self) -> int:
         return await self._count_ready()
 
-    def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
+    def place_of(self, receipt: Any) -> tuple[int, int]:
+        lease, offset = receipt
+        return lease.holdings.partition, offset
+
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        if disposition is Disposition.COMMITTED or (on_lost and self.settings() is None):
+            on_lost = None
         if (shared := self._shared) is None:
+            if on_lost is not None and receipts:
+                on_lost()
             return
+        if on_lost is not None:
+            shared.watch(receipts, on_lost)
         if disposition is Disposition.COMMITTED:
             shared.forget(receipts)
         else:
-            shared.settle(receipts, disposition)
-        if disposition is Disposition.REQUEUE:
+            shared.settle(receipts, disposition, reason)
+        if disposition in (Disposition.REQUEUE, Disposition.RETURN):
             self._give_back(shared)  # These messages come before the buffered ones.
-            if self._rotation.is_single_active:
+            if self._rotation.is_single_active or self._is_private:
                 shared.return_arrivals()
         elif self._rotation:
             self._ahead.acks += len(receipts)

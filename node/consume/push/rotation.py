@@ -52,6 +52,11 @@ class ReceiverRotation:
             self._awake = dict(sorted(self._awake.items(), reverse=True))
         rank[receiver] = None
 
+    def put_to_sleep(self) -> set[PushReceiver]:
+        """Skips all receivers until their next `wake`, and returns those that were not skipped."""
+        awake, self._awake = self._awake, {}
+        return set(chain.from_iterable(awake.values()))
+
     def next(self) -> PushReceiver | None:
         """Returns the receiver whose turn it is, or None if none has room."""
         if self.is_single_active:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from node.consume.push.holdings import PartitionHoldings
+from node.consume.push.holdings import Action, PartitionHoldings
 from node.consume.push.source import Disposition, SourcedMessage
 from node.consume.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.consume.queue.session.session import ConsumeSession
@@ -21,6 +21,8 @@ BUFFER_BYTES_MAX = 4 << 20
 NODE_BUFFER_BYTES_MAX = 64 << 20
 # A pause waits at most this many ticks for the leader to account for its leases.
 _PAUSED_TICKS_MAX = 40
+_REASON_BYTES_MAX = 1_000
+_SUCCESSES = pb.SETTLEMENT_OUTCOME_SETTLED, pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED
 
 
 @dataclass(slots=True)
@@ -88,12 +90,15 @@ class SharedSession:
         self._node_bytes.total -= lease.record_bytes
         return message
 
-    def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
-        is_requeued = disposition is Disposition.REQUEUE
+    def settle(self, receipts: Sequence[Any], disposition: Disposition, reason: str = "") -> None:
+        is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
+        action: Action = disposition
+        if reason and disposition is Disposition.REJECT:
+            action = reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
         for lease, offset in receipts:
             holdings = lease.holdings
             if not holdings.is_void:
-                holdings.unsent.append((lease.lease_id, disposition, offset))
+                holdings.unsent.append((lease.lease_id, action, offset))
                 holdings.delivered -= 1
                 holdings.queued += 1
                 self.delivered -= 1
@@ -101,6 +106,14 @@ class SharedSession:
                 if is_requeued:
                     holdings.returned_until = holdings.queued
                     self._pause(holdings)
+
+    def watch(self, receipts: Sequence[Any], on_lost: Callable[[], None]) -> None:
+        """Calls back if the settlements of these records, which must follow, may have no effect."""
+        for holdings, count in Counter(lease.holdings for lease, _ in receipts).items():
+            if holdings.is_void:
+                on_lost()
+            else:
+                holdings.watchers.append((holdings.queued, holdings.queued + count, on_lost))
 
     def forget(self, receipts: Sequence[Any]) -> None:
         """Stops counting records that a transaction has settled."""
@@ -191,6 +204,10 @@ class SharedSession:
         for holdings in self._partitions.values():
             holdings.is_void = True
             holdings.unsent.clear()
+            while holdings.watchers:
+                on_lost = holdings.watchers.popleft()[2]
+                if self._settings() is not None:
+                    on_lost()
 
     def _holdings(self, partition: int) -> PartitionHoldings:
         if (holdings := self._partitions.get(partition)) is None:
@@ -215,7 +232,9 @@ class SharedSession:
         if any(error.retriable or not error.outcome_known for error in errors):
             self.session.settle(holdings.in_flight, is_repeat=True)
         else:
-            holdings.confirm()
+            is_watched = bool(holdings.watchers) and self._settings() is not None
+            outcomes = (result.outcome for result in settled.results)
+            holdings.confirm(is_lost=is_watched and any(n not in _SUCCESSES for n in outcomes))
 
     def _return(self, messages: Sequence[SourcedMessage]) -> None:
         for _, _, (lease, offset) in messages:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
@@ -26,8 +26,23 @@ class Disposition(Enum):
 
     ACKNOWLEDGE = auto()
     REQUEUE = auto()  # It returns to its former place, and counts as delivered.
+    RETURN = auto()  # The same, but the client never saw it, so it does not count.
     REJECT = auto()  # It is dead-lettered or dropped.
     COMMITTED = auto()  # A transaction has settled it; see `MessageSource.enlist`.
+
+
+class ConsumerOptions(NamedTuple):
+    """Restricts what a consumer receives, or what the others do.
+
+    While a queue has consumers that take over, only the oldest of them receives messages. Its
+    successor begins once its messages are settled.
+    """
+
+    selector: str = ""
+    takes_over: bool = False
+
+
+NO_OPTIONS = ConsumerOptions()
 
 
 class ConsumerConflict(RequestRefused):
@@ -56,7 +71,9 @@ class PushReceiver(Protocol):
 class MessageSource(Protocol):
     """Represents a queue on this node. Its receivers take turns."""
 
-    async def attach(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
         """Adds a consumer, or raises RequestRefused. Deliveries begin with the first `wake`."""
 
     def detach(self, receiver: PushReceiver) -> None:
@@ -71,8 +88,22 @@ class MessageSource(Protocol):
     async def count_ready(self) -> int:
         """Returns how many messages wait for a consumer. Raises RequestRefused."""
 
-    def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
-        """Settles messages in the background. It does nothing if the queue is gone."""
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        """Settles messages in the background. It does nothing if the queue is gone.
+
+        `reason` explains a rejection. If some of the messages may have returned to their queue
+        instead, `on_lost` is called, perhaps repeatedly, before a later `flush` returns.
+        """
+
+    def place_of(self, receipt: Any) -> tuple[int, int]:
+        """Returns a partition and a number in it, which all deliveries of the message share."""
 
     def enlist(
         self, receipts: Sequence[Any], disposition: Disposition

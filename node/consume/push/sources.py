@@ -7,11 +7,12 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.consume.push.replicated import ReplicatedSource
 from node.consume.push.shared_session import BufferedBytes, SharedSession
+from node.consume.push.source import NO_OPTIONS, ConsumerOptions
 from node.consume.queue.session.session import ConsumeSession
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.read.request import MESSAGE_BYTES_MAX
@@ -31,8 +32,9 @@ _RETRY_S = 0.1
 # Delivered records occupy no memory here, and a full buffer blocks the links instead.
 _WINDOW_BYTES = 1 << 50
 
+# The last argument says whether the session's consumer takes over.
 OpenShared = Callable[
-    [pb.OpenSession, Send[wire.ConsumeResponse]], AbstractAsyncContextManager[ConsumeSession]
+    [pb.OpenSession, Send[wire.ConsumeResponse], bool], AbstractAsyncContextManager[ConsumeSession]
 ]
 
 
@@ -49,8 +51,19 @@ class QueueIdentity(Protocol):
     def subscription_id(self) -> str: ...
 
 
+class _Kind(NamedTuple):
+    """Holds what the consumers of one source have in common."""
+
+    priority: int
+    options: ConsumerOptions
+    is_private: bool
+
+
 class ReplicatedSources:
-    """Keeps one source for each queue and consumer priority, until it has been idle for a while."""
+    """Keeps a source for each queue and kind of consumer, until it has been idle for a while.
+
+    Leaders give message groups and takeovers to sessions, so such a consumer has its own source.
+    """
 
     def __init__(
         self,
@@ -64,17 +77,29 @@ class ReplicatedSources:
         self._settings_of = settings_of
         self._wall_ms = wall_ms
         self._tasks = tasks
-        self._sources: dict[str, dict[int, ReplicatedSource]] = {}  # by subscription and priority
+        self._sources: dict[str, dict[_Kind, list[ReplicatedSource]]] = {}  # by subscription
 
     def of(
-        self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], *, priority: int = 0
+        self,
+        queue: QueueIdentity,
+        count_ready: Callable[[], Awaitable[int]],
+        *,
+        priority: int = 0,
+        options: ConsumerOptions | None = None,
     ) -> ReplicatedSource:
-        """Returns a source, on which the caller must call `attach` or `take` at once."""
+        """Returns a source, on which the caller must call `attach` at once, or `take` if it has
+        given no options."""
         subscription_id = queue.subscription_id
         settings = partial(self._settings_of, subscription_id)
         is_single_active = (now := settings()) is not None and now.single_active_consumer
         priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
-        if (source := self._sources.get(subscription_id, {}).get(priority)) is None:
+        has_groups = now is not None and now.message_groups and not is_single_active
+        is_private = options is not None and (has_groups or options.takes_over)
+        kind = _Kind(priority, options or NO_OPTIONS, is_private)
+        known = self._sources.get(subscription_id, {}).get(kind, [])
+        if kind.options.takes_over:
+            known = []  # The age of a session is its consumer's place in line.
+        if (source := next((one for one in known if not is_private or one.is_idle), None)) is None:
             names = pb.AckRequest(
                 topic=queue.topic,
                 topic_id=queue.topic_id,
@@ -82,7 +107,12 @@ class ReplicatedSources:
                 subscription_id=subscription_id,
             )
             source = ReplicatedSource(
-                names, settings, count_ready, self._wall_ms, priority=priority
+                names,
+                settings,
+                count_ready,
+                self._wall_ms,
+                priority=priority,
+                is_private=is_private,
             )
             request = pb.OpenSession(
                 topic=queue.topic,
@@ -95,30 +125,33 @@ class ReplicatedSources:
                 lease_ms=0,
                 accept_codecs=[CODEC_ZSTD],
                 priority=priority,
+                selector=kind.options.selector,
             )
-            self._tasks.start(self._run(source, request), name=f"shared session {subscription_id}")
-            self._sources.setdefault(subscription_id, {})[priority] = source
+            running = self._run(source, request, kind)
+            self._tasks.start(running, name=f"shared session {subscription_id}")
+            self._sources.setdefault(subscription_id, {}).setdefault(kind, []).append(source)
         return source
 
     async def quiesce(self, subscription_id: str) -> None:
-        for source in list(self._sources.get(subscription_id, {}).values()):
+        kinds = self._sources.get(subscription_id, {}).values()
+        for source in [one for sources in kinds for one in sources]:
             await source.quiesce()
 
-    async def _run(self, source: ReplicatedSource, request: pb.OpenSession) -> None:
+    async def _run(self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind) -> None:
         why = RequestRefused("NODE_DRAINING", "the node is shutting down")
         try:
             while source.failure is None:
-                if (refused := await self._run_session(source, request)) is not None:
+                if (refused := await self._run_session(source, request, kind)) is not None:
                     why = refused
                     break
                 await asyncio.sleep(_RETRY_S)
                 if source.is_idle:
                     break
         finally:
-            self._retire(source, request, why)
+            self._retire(source, request, kind, why)
 
     async def _run_session(
-        self, source: ReplicatedSource, request: pb.OpenSession
+        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind
     ) -> RequestRefused | None:
         """Returns an error if no session can be opened any more."""
         shared: SharedSession | None = None
@@ -131,11 +164,11 @@ class ReplicatedSources:
                 await shared.receive(event)
 
         try:
-            async with self._open_session(request, receive) as session:
+            async with self._open_session(request, receive, kind.options.takes_over) as session:
                 shared = SharedSession(session, self.buffered, source.changed, source.settings)
                 session.on_change = source.changed
                 try:
-                    await session.run(self._keep_alive(source, request))
+                    await session.run(self._keep_alive(source, request, kind))
                 finally:
                     source.use_session(None)
         except RequestRefused as refused:
@@ -146,25 +179,30 @@ class ReplicatedSources:
                 # Other partitions would keep its records and its consumers until the timeout.
                 with suppress(RequestRefused):
                     await shared.session.close_everywhere()
+            if refused.reason == "QUOTA" and kind.options.selector and not source.roster.rotation:
+                return refused  # The consumers that wait to join learn why they cannot.
         return None
 
     async def _keep_alive(
-        self, source: ReplicatedSource, request: pb.OpenSession
+        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind
     ) -> AsyncIterator[pb.ConsumeRequest]:
         uses = -1
         while not (source.is_idle and source.uses == uses):
             uses = source.uses
             await asyncio.sleep(_HEARTBEAT_S)
             yield pb.ConsumeRequest(heartbeat=pb.Heartbeat())
-        self._retire(source, request, RequestRefused("SESSION_EXPIRED", "the session is closed"))
+        closed = RequestRefused("SESSION_EXPIRED", "the session is closed")
+        self._retire(source, request, kind, closed)
         yield pb.ConsumeRequest(close=pb.CloseSession())
 
     def _retire(
-        self, source: ReplicatedSource, request: pb.OpenSession, why: RequestRefused
+        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind, why: RequestRefused
     ) -> None:
         if source.failure is None:
-            by_priority = self._sources[request.subscription_id]
-            del by_priority[request.priority]
-            if not by_priority:
+            by_kind = self._sources[request.subscription_id]
+            by_kind[kind].remove(source)
+            if not by_kind[kind]:
+                del by_kind[kind]
+            if not by_kind:
                 del self._sources[request.subscription_id]
             source.fail(why)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from node.metadata.topics.subscription_settings import (
     LEASED_RECORDS_MAX,
     bad_config,
+    check_selector_setting,
     effective_config,
 )
 from node.rpc.errors import RequestRefused
@@ -23,7 +24,15 @@ _RANGES = {
     "overflow": (0, pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX),
     "delivery_limit": (0, 9_999),
 }
-_NOT_IN_POLICY = ("durable", "auto_delete", "priority_max", "single_active_consumer")
+_NOT_IN_POLICY = (
+    "durable",
+    "auto_delete",
+    "single_active_consumer",
+    "priority_max",
+    "message_groups",
+    "selector",
+)
+_NOT_COMPARED = ("shows_delivery_count", "message_groups")
 
 
 def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -> None:
@@ -34,7 +43,9 @@ def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -
             name = f"{prefix}.{field.name}"
             if prefix == "policy" and field.name in _NOT_IN_POLICY:
                 raise bad_config(name, "cannot be set by a policy")
-            if isinstance(value, str) and len(value.encode()) > _TEXT_BYTES_MAX:
+            if field.name == "selector":
+                check_selector_setting(value)
+            elif isinstance(value, str) and len(value.encode()) > _TEXT_BYTES_MAX:
                 raise bad_config(name, f"is longer than {_TEXT_BYTES_MAX} bytes")
             if field.name in _RANGES:
                 least, most = _RANGES[field.name]
@@ -57,7 +68,7 @@ def refuse_other_config(name: str, *, asked: pb.QueueConfig, current: pb.QueueCo
         return
     for field in pb.QueueConfig.DESCRIPTOR.fields:
         received, stored = _text(asked, field.name), _text(current, field.name)
-        if received != stored and field.name != "shows_delivery_count":
+        if received != stored and field.name not in _NOT_COMPARED:
             text = f"received {received} but current is {stored}"
             raise RequestRefused(
                 "ALREADY_EXISTS",
@@ -85,6 +96,8 @@ def config_of(subscription: SubscriptionConfig) -> pb.QueueConfig:
         durable=True,
         idle_expiry_ms=subscription.idle_expiry_ms or None,
         single_active_consumer=subscription.single_active_consumer,
+        message_groups=subscription.message_groups,
+        selector=subscription.selector,
     )
 
 
@@ -98,6 +111,8 @@ def subscription_config_of(
         retry_delay_ms=0,
         leased_records_max=LEASED_RECORDS_MAX,
         single_active_consumer=config.single_active_consumer,
+        message_groups=config.message_groups or None,
+        selector=config.selector or None,
         # This also turns off the isolation of suspects, which would override a prefetch count.
         count_every_delivery=True,
     )

@@ -9,6 +9,7 @@ from dataclasses import dataclass, fields
 from functools import lru_cache
 
 from node.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
+from node.filters.selector import SelectorError, compile_selector
 from node.metadata.partition_router import full_name
 from node.metadata.topics.model import SUBSCRIPTIONS_MAX
 from node.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
@@ -59,6 +60,8 @@ _OFF_WHEN_EMPTY = (
     "accept_late_acks",
     "count_every_delivery",
     "lease_total_ms_max",
+    "message_groups",
+    "selector",
 )
 
 
@@ -123,6 +126,8 @@ class QueueSettings:
     accept_late_acks: bool
     count_every_delivery: bool
     lease_total_ms_max: int
+    message_groups: bool
+    selector: str
     rules: QueueRules | None = None  # of a queue that DeclareQueue created
 
     @property
@@ -189,6 +194,24 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
         raise bad_config("config.dead_letter_expired", "needs a dead_letter_topic")
     if config.filter:
         _check_filter(config.filter)
+    for name in ("ordered_by_key", "tenant_header") if config.message_groups else ():
+        if getattr(config, name):
+            raise bad_config("config.message_groups", f"cannot be combined with {name}")
+    check_selector_setting(config.selector)
+
+
+def check_selector_setting(text: str) -> None:
+    """Raises RequestRefused BAD_CONFIG unless the text is empty or a selector."""
+    try:
+        if text:
+            compile_selector(text)
+    except SelectorError as error:
+        raise bad_config("config.selector", str(error)) from error
+
+
+def uses_selection(config: pb.SubscriptionConfig) -> bool:
+    """Returns whether the settings need `features.SELECTORS` or `features.MESSAGE_GROUPS`."""
+    return bool(config.selector or config.message_groups)
 
 
 def uses_lease_options(config: pb.SubscriptionConfig) -> bool:

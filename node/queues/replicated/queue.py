@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from cluster import features
-from node.consume.push.source import MessageSource
+from node.consume.push.source import ConsumerOptions, MessageSource
 from node.consume.push.sources import ReplicatedSources
 from node.consume.queue.config import (
     config_of,
@@ -19,7 +19,7 @@ from node.consume.queue.config import (
 )
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.metadata.topics.model import namespace_of
-from node.metadata.topics.subscription_settings import bad_config, effective_config
+from node.metadata.topics.subscription_settings import bad_config, effective_config, uses_selection
 from node.queues.handle import deletion_refusal
 from node.queues.replicated.declarations import QueueDeclarations
 from node.queues.replicated.directory import NamedQueue
@@ -55,6 +55,8 @@ class ReplicatedServices:
         self, key: str, name: str, spec: QueueSpec, call: Call
     ) -> ReplicatedQueue | None:
         """Returns None if another caller has taken the key."""
+        if uses_selection(spec.subscription_config):
+            await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
         if spec.config is not None:
             await self.router.ensure_cluster_version(features.DECLARED_QUEUES)
             topic = self.router.catalog.topic_by_name(key)
@@ -88,8 +90,9 @@ class ReplicatedQueue:
         config = effective_config(self._row.subscription_config)
         return config.shows_delivery_count or config.HasField("delivery_limit")
 
-    def source(self, priority: int) -> MessageSource:
-        return self._services.sources.of(self._row, self._count_ready, priority=priority)
+    def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
+        sources = self._services.sources
+        return sources.of(self._row, self._count_ready, priority=priority, options=options)
 
     def settings(self) -> pb.QueueInfo:
         """Describes the queue without its counts."""

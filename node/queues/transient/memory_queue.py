@@ -4,19 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Protocol
 
 from node.consume.push.rotation import ReceiverRotation
-from node.consume.push.source import ConsumerConflict, Disposition, PushReceiver, SourcedMessage
+from node.consume.push.source import (
+    NO_OPTIONS,
+    ConsumerConflict,
+    ConsumerOptions,
+    Disposition,
+    PushReceiver,
+    SourcedMessage,
+)
+from node.filters.records import record_predicate
 from node.observability.counters import NodeCounters
 from node.queues.transient.backlog import HeldMessage, ReadyMessages, SpilledRun
 from node.queues.transient.budget import MESSAGE_OVERHEAD_BYTES, QUEUE_BYTES_MAX, TransientBudget
 from node.queues.transient.delayed import DelayedMessages
 from node.queues.transient.directory import TransientTarget
 from node.queues.transient.spill import SpillAccount, SpillPage, SpillStore
+from node.queues.transient.targeted import TargetedConsumers
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
@@ -77,6 +86,9 @@ class InMemoryQueue:
         self._resumed = asyncio.Event()
         self._is_resume_due = False
         self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
+        # Once there is one, it serves all consumers, and `_consumers` wakes none.
+        self._targeted: TargetedConsumers | None = None
+        self._is_wanted = record_predicate("", config.selector)
         self._has_exclusive_consumer = False
         self._ttl_ms = config.message_ttl_ms if config.HasField("message_ttl_ms") else inf
         self._length_max = config.length_max if config.HasField("length_max") else inf
@@ -105,6 +117,8 @@ class InMemoryQueue:
     def put(self, data: bytes) -> RequestRefused | None:
         """Enqueues a serialized record, or returns why the queue refuses it."""
         now, record = self._loop.time(), Record.FromString(data)
+        if self._is_wanted is not None and not self._is_wanted(record):
+            return None
         if record.delay_ms > 0:
             return self._delay(data, now + record.delay_ms / 1000)
         body_bytes = 0 if self._bytes_max == inf else len(record.value)
@@ -141,6 +155,8 @@ class InMemoryQueue:
         count = len(self._ready)
         for removed in self._ready.clear():
             self._forget(removed)
+        if self._targeted is not None:
+            self._targeted.restart()
         return count
 
     def touch(self) -> None:
@@ -160,6 +176,7 @@ class InMemoryQueue:
             if timer is not None:
                 timer.cancel()
         self._ready.clear()
+        self._targeted = self._ready.on_push = None
         self._delayed.clear()
         self.unsettled_count = 0
         self._resume()
@@ -168,19 +185,41 @@ class InMemoryQueue:
             self._consumers.remove(receiver)
             receiver.cancelled(self._deleted())
 
-    async def attach(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
         if self.is_closed:
             raise self._deleted()
         if self._consumers and (is_exclusive or self._has_exclusive_consumer):
             raise ConsumerConflict
         self._has_exclusive_consumer = is_exclusive
+        if self._targeted is None and (options != NO_OPTIONS or self.config.message_groups):
+            self._targeted = self._begin_targeting()
+        if self._targeted is not None:
+            self._targeted.add(receiver, options)
         self._consumers.add(receiver)
         self.touch()
+
+    def _begin_targeting(self) -> TargetedConsumers:
+        targeted = TargetedConsumers(
+            self._ready,
+            self._load,
+            has_groups=self.config.message_groups,
+            is_single_active=self.config.single_active_consumer,
+        )
+        awake = self._consumers.put_to_sleep()
+        for receiver in self._consumers:
+            targeted.add(receiver, NO_OPTIONS)
+            if receiver in awake:
+                targeted.wake(receiver)
+        return targeted
 
     def detach(self, receiver: PushReceiver) -> None:
         if receiver not in self._consumers:
             return
         self._consumers.remove(receiver)
+        if self._targeted is not None:
+            self._targeted.remove(receiver)
         if self._consumers:
             self._advance(self._loop.time())
         elif self.config.auto_delete:
@@ -189,7 +228,7 @@ class InMemoryQueue:
             self.touch()
 
     def wake(self, receiver: PushReceiver) -> None:
-        self._consumers.wake(receiver)
+        (self._targeted or self._consumers).wake(receiver)
         if self._ready:
             self._advance(self._loop.time())
 
@@ -207,7 +246,18 @@ class InMemoryQueue:
     async def count_ready(self) -> int:
         return len(self._ready)
 
-    def settle(self, receipts: Sequence[HeldMessage], disposition: Disposition) -> None:
+    def place_of(self, receipt: HeldMessage) -> tuple[int, int]:
+        return 0, abs(receipt.place)
+
+    def settle(
+        self,
+        receipts: Sequence[HeldMessage],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        """Keeps no reason, and never loses a settlement."""
         if self.is_closed:
             return
         config = self.config
@@ -216,15 +266,20 @@ class InMemoryQueue:
                 continue
             message.is_unsettled = False
             self.unsettled_count -= 1
+            if self._targeted is not None:
+                self._targeted.settled(message)
             if disposition is Disposition.ACKNOWLEDGE:
                 self._forget(message)
             elif disposition is Disposition.REJECT:
                 self._drop(message, pb.DEATH_REASON_REJECTED)
+            elif disposition is Disposition.RETURN:
+                message.deliveries -= 1
+                self._ready.push(message)
             elif config.HasField("delivery_limit") and message.deliveries > config.delivery_limit:
                 self._drop(message, pb.DEATH_REASON_DELIVERY_LIMIT)
             else:
                 self._ready.push(message)
-        if disposition is Disposition.REQUEUE:
+        if disposition in (Disposition.REQUEUE, Disposition.RETURN) or self._targeted is not None:
             self._advance(self._loop.time())
 
     def enlist(
@@ -270,6 +325,8 @@ class InMemoryQueue:
     def _advance(self, now: float) -> None:
         """Delivers or drops messages from the head, until the head has to wait."""
         ready, drops = self._ready, 0
+        if self._targeted is not None:
+            self._deliver_targeted(self._targeted, now)
         while (head := self._head()) is not None:
             # A message with a TTL of 0 expires at `now`, and still goes to a waiting consumer.
             if head.expires_at >= now and (receiver := self._consumers.next()) is not None:
@@ -291,6 +348,21 @@ class InMemoryQueue:
                 return
             ready.pop()
             self._drop(head, reason)
+
+    def _deliver_targeted(self, targeted: TargetedConsumers, now: float) -> None:
+        targeted.begin()
+        while len(self._dead_letters) < DEAD_LETTERS_MAX and (found := targeted.next()):
+            receiver, message, record = found
+            data = message.content()
+            assert data is not None
+            self._ready.remove(message)
+            if message.expires_at < now:
+                self._drop(message, pb.DEATH_REASON_EXPIRED)
+            else:
+                targeted.delivered(receiver, message, record)
+                receiver.deliver(self._lease(message, data, is_auto_ack=receiver.is_auto_ack))
+        if targeted.is_out_of_time:
+            self._resume_after(0)
 
     def _take_head(self, now: float) -> SourcedMessage | None:
         """Returns None if the queue is empty, or if `_resume` will be called."""

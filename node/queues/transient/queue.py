@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.consume.push.source import MessageSource
+from node.consume.push.source import ConsumerOptions, MessageSource
 from node.consume.queue.config import refuse_other_config
 from node.queues.handle import deletion_refusal
 from node.queues.replicated.directory import SUBSCRIPTION
@@ -52,7 +52,7 @@ class ExclusiveQueue:
         """Deletes the queue at once. Its name leaves the catalog in the background."""
         self._own().close()
 
-    def source(self, priority: int) -> MessageSource:
+    def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
         return self._own()
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:

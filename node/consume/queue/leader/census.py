@@ -9,6 +9,9 @@ from node.partition.presence import SessionPresence
 from node.partition.queue import Queue
 
 _HANDOVER_S = 2.0  # for an exclusive consumer's node to replace a session that a seek has ended
+# The id of a shared session whose consumer takes over begins with this, and then with its time of
+# opening. All partitions and later leaders thus know such sessions, and agree on the oldest.
+TAKEOVER_PREFIX = "%takeover-"
 
 
 class ConsumerCensus:
@@ -32,6 +35,7 @@ class ConsumerCensus:
             queue.sessions[number].session_id: presence
             for number, presence in queue.presence.items()
         }
+        self._takeovers = {key: None for key in self._shared if key.startswith(TAKEOVER_PREFIX)}
         self._unrecorded: dict[str, None] = {}
         self._kept_until = 0.0  # loop time
         self._on_recorded: dict[str, Callable[[], None]] = {}
@@ -61,6 +65,16 @@ class ConsumerCensus:
         if is_gone and asyncio.get_running_loop().time() >= self._kept_until:
             self._exclusive_id = ""
         return self._exclusive_id
+
+    @property
+    def has_takeovers(self) -> bool:
+        return bool(self._takeovers)
+
+    def takeovers(self) -> dict[str, bool]:
+        """Returns the sessions that take over, and whether each still has its consumer."""
+        shared = self._shared
+        self._takeovers = {n: None for n in self._takeovers if n in shared and self._is_present(n)}
+        return {session_id: shared[session_id].consumers > 0 for session_id in self._takeovers}
 
     def keep_exclusive_use(self) -> None:
         """Keeps other consumers out for a while if a command has ended the exclusive session."""
@@ -92,6 +106,8 @@ class ConsumerCensus:
         elif presence.consumers:
             self._consumed_at = self._queue.seeks
         self._shared[session_id] = presence
+        if session_id.startswith(TAKEOVER_PREFIX):
+            self._takeovers[session_id] = None
         self._unrecorded[session_id] = None
         self._on_recorded.pop(session_id, None)
         if is_admitted and (_excludes(presence) or self._exclusive_id == session_id):

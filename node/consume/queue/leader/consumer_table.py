@@ -34,6 +34,7 @@ class ConsumerTable:
         self.selector = ConsumerSelector()
         self.opening: dict[AttachedConsumer, None] = {}
         self.active_session_id = ""
+        self._takeover_id = ""
         self._is_new = True
         self._queue = queue
         self._by_id: dict[str, AttachedConsumer] = {}
@@ -126,8 +127,11 @@ class ConsumerTable:
         return self.selector
 
     def choose_active(self, *, single_active: bool) -> None:
-        """Puts all other sessions on standby if one is exclusive or the single active one."""
+        """Puts the other sessions on standby if one is exclusive, takes over or is the single
+        active one."""
         session_id = self.census.exclusive_session_id
+        if not session_id and (self.census.has_takeovers or self._takeover_id):
+            session_id = self._takeover_id = self._takeover_session_id()
         if single_active and not session_id:
             session_id = self._single_active_session_id()
         self._is_new = False
@@ -136,6 +140,36 @@ class ConsumerTable:
             for other, consumer in self._by_id.items():
                 consumer.is_standby = session_id not in ("", other)
                 self._credit_changed(consumer)
+
+    def is_owner(self, number: int) -> bool:
+        """Returns whether a session keeps its message groups while it holds no record of them."""
+        session = self._queue.sessions.get(number)
+        if session is None or not session.timeout_ms:
+            return False
+        return self.active_session_id in ("", session.session_id) and self.census.is_consumer(
+            number
+        )
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether the consumer that had taken over has left, and all its records are back."""
+        number = self._queue.session_numbers.get(self._takeover_id) if self._takeover_id else None
+        return number is not None and not (
+            self.census.is_consumer(number) or self._queue.held_by[number]
+        )
+
+    def _takeover_session_id(self) -> str:
+        """A session stays active until it has neither a consumer nor records."""
+        numbers, held_by = self._queue.session_numbers, self._queue.held_by
+        current = self._by_id.get(self._takeover_id)
+        if current is not None and current.proposed_records:
+            return self._takeover_id
+        takeovers = self.census.takeovers()
+        holding = [one for one in takeovers if held_by.get(numbers.get(one, 0))]
+        present = [one for one, has_consumer in takeovers.items() if has_consumer]
+        if self._takeover_id in (*holding, *present):
+            return self._takeover_id
+        return min(holding or present, default="")
 
     def _single_active_session_id(self) -> str:
         queue, is_consumer = self._queue, self.census.is_consumer
@@ -208,6 +242,7 @@ class ConsumerTable:
             if consumer.number:
                 group = self._groups[consumer.limits, consumer.is_pooled]
                 has_backlog = group.has_backlog or (has_suspects and consumer.awaits_suspect)
+                has_backlog = consumer.has_offer or (has_backlog and not consumer.selector)
                 has_backlog |= consumer.has_inherited_leases
                 consumer.set_backlog(has_backlog and not consumer.is_standby)
 

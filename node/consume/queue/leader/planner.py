@@ -58,6 +58,7 @@ class LeasePlanner:
             self._planned_at == (self._store.machine.stable_offset, self._queue.withdrawals)
             and self._supply.current.records > 0
             and not self._consumers.selector
+            and not self._scheduler.targeting.needs_turns
         )
 
     @property
@@ -70,13 +71,14 @@ class LeasePlanner:
         if self._hold is None:
             return False
         settings = self._settings()
+        self._scheduler.holds_groups = settings.message_groups and self._hold.is_held()
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
         self._scheduler.is_held = is_held = is_ordered and self._hold.is_held()
         return is_held
 
     async def refresh_hold(self) -> None:
         """Ends a hold that is no longer due, for a caller that does not wait for records."""
-        if self._hold is not None and self.update_hold():
+        if self._hold is not None and (self.update_hold() or self._scheduler.holds_groups):
             await self._hold.refresh()
 
     def advance(self, elapsed_ms: int) -> None:
@@ -126,6 +128,9 @@ class LeasePlanner:
         self.update_hold()
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
         self._consumers.renew_credit(index, batch.renewals)
+        returning: Sequence[int] = ()
+        if requeues and settings.message_groups:
+            returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)
         plan = self._scheduler.schedule(
             selector,
             now.wall_time_ms,
@@ -134,6 +139,7 @@ class LeasePlanner:
             settled=batch.settled,
             late_acks=batch.late_acks,
             reserves=reserves,
+            returning=returning,
             is_reclaiming=any(one.row_id for one in batch.reclaimed),
         )
         plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)

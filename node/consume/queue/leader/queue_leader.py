@@ -83,7 +83,8 @@ class QueueLeader:
         context = QueueContext(queue, reader.store, settings, wake)
         consumers = self.consumers = ConsumerTable(queue)
         isolation = SuspectIsolation(queue, consumers)
-        scheduler = self.scheduler = LeaseScheduler(queue, reader, settings(), isolation)
+        scheduler = LeaseScheduler(queue, reader, settings(), isolation, consumers.is_owner)
+        self.scheduler = scheduler
         self.supply = SupplyReporter(consumers)
         self.activity = ActivityMeter(context)
         self.lease_expiry = LeaseExpiry(queue)
@@ -106,6 +107,7 @@ class QueueLeader:
             self.consumers
             or (rules is not None and rules.is_watched)
             or self.supply.watchers
+            or self.scheduler.targeting.has_callers
             or self.queue.sessions
             or self.settlements.has_callers
             or self.sessions.closings.has_callers

@@ -157,6 +157,8 @@ class LeaseReserves:
         if consumer.is_shared or consumer.priority or not consumer.session.session_timeout_ms:
             return False
         session, settings = consumer.session, self._settings()
+        if consumer.selector or settings.message_groups:
+            return False  # A reserve is filled with whichever records are next.
         if session.lease_ms if session.HasField("lease_ms") else settings.lease_ms:
             return False
         version = self._store.machine.machine_version

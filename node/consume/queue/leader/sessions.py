@@ -82,6 +82,7 @@ class QueueSessions:
                 return
             self._remove(former)
         consumer.is_shared = is_shared
+        self._scheduler.targeting.add(consumer)
         self._consumers.add(consumer)
         self._bind(consumer)
         self._wake()
@@ -90,6 +91,9 @@ class QueueSessions:
         if self._lifetime.is_abandoned():
             return abandoned()
         self._lifetime.renew()
+        targeting = self._scheduler.targeting
+        if consumer.selector and (refusal := targeting.refusal(consumer.selector, consumer.limits)):
+            return refusal
         if is_shared:
             if not self._settings().count_every_delivery:
                 self._isolation.waive()  # A window of one record would stall all its consumers.
@@ -129,7 +133,9 @@ class QueueSessions:
     def wake_standbys(self) -> None:
         """Requests a turn if the active session is gone, as a pull's is after its last lease."""
         active = self._consumers.active_session_id
-        if active and active not in self._queue.session_numbers:
+        if active and (
+            active not in self._queue.session_numbers or self._consumers.is_handing_over
+        ):
             self._wake()
 
     def record_heartbeat(self, session_id: str) -> None:
@@ -150,6 +156,7 @@ class QueueSessions:
 
     def _remove(self, consumer: AttachedConsumer) -> None:
         self._reserves.detach(consumer)
+        self._scheduler.targeting.remove(consumer)
         self._consumers.remove(consumer)
 
     def dismiss(self, session_id: str, message: str) -> None:
@@ -250,6 +257,7 @@ class QueueSessions:
         held = self._reserves.bind(consumer, number, partial(self._lease_bytes, consumer))
         self._consumers.opening.pop(consumer, None)
         consumer.attached(number, held, self._held_bytes(consumer, number, held))
+        self._scheduler.targeting.bind(consumer)
         self._isolation.attach(consumer)
         self._scheduler.reoffer_oversized()
 

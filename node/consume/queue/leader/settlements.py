@@ -149,8 +149,9 @@ class QueueSettlements:
         if requeues:
             turn.counts_every_delivery = settings.count_every_delivery
             turn.keeps_attempts, turn.reasons = True, tuple(batch.reasons)
-            # With key order or late acknowledgements, the leader has to know each record's row.
-            if not (settings.ordered_by_key or settings.accept_late_acks):
+            # With keys or late acknowledgements, the leader has to know each record's row.
+            has_groups = (groups := scheduler.backlog.groups) is not None and not groups.is_unused
+            if not (settings.ordered_by_key or settings.accept_late_acks or has_groups):
                 turn.retry_rows_max = _RETRY_ROWS_MAX
                 self._late.reset()
 

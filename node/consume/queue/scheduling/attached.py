@@ -20,6 +20,12 @@ _STARVED = pb.BACKLOG_STATE_STARVED
 _UNSENT_MAX = 64
 
 
+def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
+    pulls = not session.session_timeout_ms  # its records come with receipts
+    receipt_bytes = RECEIPT_BYTES_MAX if pulls else 0
+    return ReceiveLimits(session.message_bytes_max, session.accepts_zstd, receipt_bytes)
+
+
 class AttachedConsumer:
     """Represents a consumer on the leader of one partition.
 
@@ -47,11 +53,11 @@ class AttachedConsumer:
         self.partition = partition
         self.last_lease_id = last_lease_id
         self.comes_back = comes_back
-        pulls = not session.session_timeout_ms  # its records come with receipts
-        self.limits = ReceiveLimits(
-            session.message_bytes_max, session.accepts_zstd, RECEIPT_BYTES_MAX if pulls else 0
-        )
+        self.limits = limits_of(session)
         self.priority = session.priority
+        self.selector = session.selector
+        self.has_offer = False  # records wait that only it, or others with its selector, may get
+        self.served_at = 0  # the queue's count of granted records after its latest grant
         self.is_pooled = session.is_pooled
         self.number = 0
         self.is_opening = False

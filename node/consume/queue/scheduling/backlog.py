@@ -14,6 +14,8 @@ from node.consume.queue.scheduling.key_order import KeyOrderPolicy
 from node.consume.queue.scheduling.oversized import OversizedRecords
 from node.consume.queue.scheduling.policy import EligibilityPolicy
 from node.consume.queue.scheduling.ready_rows import ReadyRows
+from node.consume.queue.targeting.available import AvailableRows
+from node.consume.queue.targeting.groups import MessageGroups
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
@@ -44,7 +46,10 @@ class BacklogIndex:
         self.delay = DelayPolicy(queue, reader, self.mark_changed)
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
         self.oversized = OversizedRecords(self._stale.setdefault)
+        self.invalidate = self._stale.setdefault
         self.key_order: KeyOrderPolicy | None = None
+        self.groups: MessageGroups | None = None
+        self._available: AvailableRows | None = None
         self._policies: list[EligibilityPolicy] = [self.delay, self.expiry, self.oversized]
         if settings.ordered_by_key:
             self.key_order = KeyOrderPolicy(queue, reader, self.delay, self._stale.setdefault)
@@ -56,7 +61,17 @@ class BacklogIndex:
     def has_work(self) -> bool:
         """Whether `ready` may lag behind the rows."""
         self._find_changes()
-        return bool(self._changed or self._stale or (self.key_order and self.key_order.has_work))
+        keyed = self.key_order or self.groups
+        return bool(self._changed or self._stale or (keyed and keyed.has_work))
+
+    def publish_to(self, available: AvailableRows | None, groups: MessageGroups | None) -> None:
+        """Keeps `available` current from now on. `groups` must be given before the first sync."""
+        if available is not None and available is not self._available:
+            self._stale.update(dict.fromkeys(self._tracked))
+        if groups is not None and self.groups is None:
+            self.groups = groups
+            self._policies.append(groups)
+        self._available = available
 
     @property
     def next_at_ms(self) -> int | None:
@@ -111,16 +126,31 @@ class BacklogIndex:
         """Keeps records from being leased in the turn that removes them from their row."""
         self.ready.withhold(row_id, bits)
         self.suspects.withhold(row_id, bits)
+        if self._available is not None:
+            self._available.take(row_id, bits)
 
     def mark_changed(self, row_id: int) -> None:
         self._changed[row_id] = None
 
-    def sync_from_state(self, now_ms: int, settled: Sequence[int], *, can_promote: bool) -> bool:
-        """Catches up with the rows and the time. Returns whether records may be leased."""
+    def sync_from_state(
+        self,
+        now_ms: int,
+        settled: Sequence[int],
+        *,
+        can_promote: bool,
+        returning: Iterable[int] = (),
+    ) -> bool:
+        """Catches up with the rows and the time. Returns whether records may be leased.
+
+        The turn acknowledges the records in `settled`, and may requeue those of `returning` leases.
+        """
         self.now_ms = now_ms
         self._find_changes()
-        if not (self._tracked or self._changed or self._stale or self.key_order or self.next_at_ms):
+        keyed = self.key_order or self.groups
+        if not (self._tracked or self._changed or self._stale or keyed or self.next_at_ms):
             return True
+        if self.groups is not None:
+            self.groups.set_time(now_ms)
         if not self._track_changed():
             return False
         self.delay.advance(now_ms)
@@ -129,6 +159,8 @@ class BacklogIndex:
             return False
         if self.key_order is not None:
             self.key_order.advance(settled, self.delay.overdue_from if can_promote else None)
+        if self.groups is not None and not self.groups.advance(returning):
+            return False
         has_time = self._budget.time_slice()
         while self._stale and has_time():
             self._budget.spend(ROW_US)
@@ -142,6 +174,8 @@ class BacklogIndex:
                 self._changed[row_id] = None
             elif self.key_order is not None:
                 self.key_order.track_lease(row_id)
+            elif self.groups is not None:
+                self.groups.track_held(row_id)
         self._next_id = queue.next_id
         if self._withdrawals != queue.withdrawals:
             self._withdrawals = queue.withdrawals
@@ -171,8 +205,19 @@ class BacklogIndex:
         if row is None:
             self.ready.remove(row_id)
             self.suspects.remove(row_id)
+            if self._available is not None:
+                self._available.remove(row_id)
             return
         bits = row.bits
         for policy in self._policies:
             bits &= policy.eligible(row_id, row)
         (self.suspects if self.needs_isolation(row_id, row) else self.ready).put(row_id, row, bits)
+        if self._available is not None:
+            self._available.put(row_id, row, self._available_bits(row_id, row))
+
+    def _available_bits(self, row_id: int, row: Waiting) -> int:
+        """Applies the policies whose answer is the same for every consumer."""
+        if self.needs_isolation(row_id, row):
+            return 0
+        bits = row.bits & self.delay.eligible(row_id, row) & self.expiry.eligible(row_id, row)
+        return bits if self.key_order is None else bits & self.key_order.eligible(row_id, row)

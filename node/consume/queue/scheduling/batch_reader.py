@@ -52,6 +52,7 @@ class DecodedBatch:
     body: RecordBatch | None = None
     cutter: BatchCutter | None = None
     matches: _SubjectMatches | None = None
+    has_keys: bool | None = None
 
 
 class BatchCache:
@@ -171,6 +172,13 @@ class BatchReader:
 
     def records(self, stored: RecordRow) -> Sequence[Record]:
         return self._body(stored).records.records
+
+    def has_keys(self, stored: RecordRow) -> bool:
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.has_keys is None:
+            batch.has_keys = any(record.HasField("key") for record in self.records(stored))
+            self.budget.spend(stored.record_count // 8)
+        return batch.has_keys
 
     def keys(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
         """Returns the crc32 of the key at each of the ascending places, or None without a key."""

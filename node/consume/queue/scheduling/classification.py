@@ -12,7 +12,8 @@ from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
 from node.consume.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.consume.queue.scheduling.expiry import declared_expiries_ms
 from node.consume.queue.scheduling.tenant_fairness import tenants_of
-from node.filters.cel import record_filter
+from node.filters.records import record_predicate
+from node.filters.selector import compile_selector
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at, offsets_of, run_bits
@@ -66,6 +67,7 @@ def needs_classification(batch_features: int, settings: QueueSettings) -> bool:
         batch_features & (SCHEDULED | ADDRESSED)
         or settings.subject_filter
         or settings.filter
+        or settings.selector
         or settings.tenant_header
         or settings.ordered_by_key
         or (settings.rules is not None and settings.rules.needs_rows)
@@ -147,8 +149,12 @@ class Classifier:
         return offset < self._scheduled_end or needs_classification(0, self._settings)
 
     def is_needed_for(self, stored: RecordRow) -> bool:
-        is_plain = not row_features(stored) & (SCHEDULED | ADDRESSED)
-        return not is_plain or self.is_needed_at(stored.base_offset)
+        if row_features(stored) & (SCHEDULED | ADDRESSED) or self.is_needed_at(stored.base_offset):
+            return True
+        if is_grouped := self._settings.message_groups and self._reader.has_keys(stored):
+            # Batches with and without keys may alternate, and each change would end a turn.
+            self.require(self._reader.store.machine.stable_offset)
+        return is_grouped
 
     def classify(self, now_ms: int, promised: int = 0) -> list[Sorting]:
         """Classifies the records at the queue's cursor for one time slice.
@@ -212,9 +218,10 @@ class Classifier:
             matches, end = reader.match(stored, settings.subject_filter, first, first + count)
             count = end - first
             wanted = matches >> first & run_bits(0, count)
-        if settings.filter and wanted:
-            is_wanted, records = record_filter(settings.filter), reader.records(stored)
+        if wanted and (is_wanted := record_predicate(settings.filter, settings.selector)):
+            records = reader.records(stored)
             cost_us = _HEADERS_US + len(settings.filter) // _FILTER_CHARACTERS_PER_US
+            cost_us += compile_selector(settings.selector).cost_us if settings.selector else 0
             has_time = reader.budget.time_slice()
             for place in offsets_of(0, wanted):
                 if not is_wanted(records[first + place]):

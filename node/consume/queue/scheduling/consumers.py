@@ -28,6 +28,7 @@ class ConsumerSelector:
     The scheduler offers records to `current`, then calls `charge` or `skip`. Length and iteration
     cover the consumers that may receive records now. The leader calls `update` whenever a
     consumer's credit or weight has changed. A consumer's turn lasts for `weight` shares.
+    Consumers with a selector are only charged here; see Targeting.
     """
 
     def __init__(self) -> None:
@@ -99,14 +100,15 @@ class ConsumerSelector:
         self.in_flight[consumer] = None
         consumer.turn_shares += shares
         if consumer.turn_shares >= consumer.weight:
-            consumer.turn_shares = 0
-            self._ranks[consumer.priority].move_to_end(consumer)
+            consumer.turn_shares, consumer.served_at = 0, self.granted_records
+            if not consumer.selector:
+                self._ranks[consumer.priority].move_to_end(consumer)
         consumer.propose(index, records, size)
         self.update(consumer)
 
     def update(self, consumer: AttachedConsumer) -> None:
         priority = consumer.priority
-        if not consumer.is_active:
+        if consumer.selector or not consumer.is_active:
             self.remove(consumer)
         elif consumer.records_left > 0:
             self._stop_expecting(consumer)

@@ -13,7 +13,7 @@ from node.consume.queue.scheduling.budget import ROW_US
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.ready_bytes import ReadyBytes, UnstableBytes
 from node.consume.queue.scheduling.ready_rows import ReadyRows
-from node.filters.cel import record_filter
+from node.filters.records import record_predicate
 from node.filters.subjects import SubjectTrie
 from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.partition.commands import Append, Appended, SequenceRules
@@ -102,7 +102,9 @@ class LengthLimit:
 
     def _in_order(self, backlog: BacklogIndex, leaving: Sequence[Eviction]) -> ReadyRows:
         """Returns the ready records, including those that only some consumers may receive."""
-        if not (backlog.suspects or backlog.oversized):
+        if not (
+            backlog.suspects or backlog.oversized or (backlog.groups and backlog.groups.parked)
+        ):
             return backlog.ready
         ready = ReadyRows(is_strict=True)
         self._reader.budget.spend(ROW_US * len(self._queue.waiting))
@@ -148,9 +150,8 @@ class LengthLimit:
             waiting += machine.count_records(machine.stable_offset, machine.next_offset)
         # Records for which a consumer has credit never become ready.
         waiting -= consumers.proposed_records + consumers.credit
-        is_plain = not (
-            append.features & _CONDITIONAL or settings.subject_filter or settings.filter
-        )
+        is_filtered = settings.subject_filter or settings.filter or settings.selector
+        is_plain = not (append.features & _CONDITIONAL or is_filtered)
         overflow = self._overflow(sizes, rules, waiting)
         if overflow is not None and append.dedup_ids:
             return Overflow(1, 0)  # Nothing is refused yet: the sender offers each run by itself.
@@ -190,7 +191,7 @@ class LengthLimit:
         now_ms, reader = append.stamp.wall_time_ms, self._reader
         subjects, places = SubjectTrie(), list[int]()
         subjects.add(settings.subject_filter or "#")
-        is_wanted = record_filter(settings.filter) if settings.filter else None
+        is_wanted = record_predicate(settings.filter, settings.selector)
         reader.budget.spend(ROW_US * append.record_count)
         for place, record in enumerate(records_in(append)):
             if (

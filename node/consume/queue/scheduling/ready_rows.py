@@ -35,6 +35,9 @@ class ReadyRows:
         """Yields the id and the ready bits of each row."""
         return ((row_id, bits) for row_id, (_, bits) in self._rows.items())
 
+    def bits_of(self, row_id: int) -> int:
+        return self._rows[row_id][1] if row_id in self._rows else 0
+
     def put(self, row_id: int, row: Waiting, bits: int) -> None:
         """Sets which records of the row are ready."""
         if not bits:

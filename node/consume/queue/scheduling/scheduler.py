@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby, islice, starmap
 from operator import itemgetter
 
@@ -28,12 +29,13 @@ from node.consume.queue.scheduling.length_limit import LengthLimit
 from node.consume.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
 from node.consume.queue.scheduling.reserve import Reserve
 from node.consume.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
+from node.consume.queue.targeting.targeting import Targeting
 from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
-from node.produce.overflow import Overflow
+from node.produce.overflow import Overflow, records_in
 from node.read.request import ReceiveLimits
 from node.records.compression import COMPRESSED
 
@@ -69,7 +71,7 @@ class LeaseScheduler:
 
     The leader calls `schedule`, proposes the plan and calls `turn_ended`, whether or not the plan
     was applied. The scheduler then reads the outcome from the state machine. `supply` describes
-    what further credit could have leased in the last turn.
+    what further credit could have leased in the last turn. MessageGroups explains `is_owner`.
     """
 
     def __init__(
@@ -78,11 +80,15 @@ class LeaseScheduler:
         reader: BatchReader,
         settings: QueueSettings,
         isolation: IsolatedConsumers,
+        is_owner: Callable[[int], bool] = lambda _session: True,
     ) -> None:
+        if settings.message_groups:
+            isolation.waive()  # A suspect must stay with its group.
         self.plan = TurnPlan()  # of the latest turn
         self.supply = Supply()
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
+        self.holds_groups = False  # the same, but only for records of message groups
         self.sizes = BatchSizes(reader.store)
         self._length = LengthLimit(queue, reader)
         # In a declared queue: unleased records for which a consumer had credit when they arrived.
@@ -91,9 +97,13 @@ class LeaseScheduler:
         self._queue = queue
         self._reader = reader
         self._store = reader.store
-        self._epoch = queue.seeks, reader.store.machine.machine_version, 0
+        self._epoch = queue.seeks, reader.store.machine.machine_version, isolation.waived_below
         self.isolation = isolation
-        self.backlog = BacklogIndex(queue, reader, settings)  # A seek replaces it.
+        # A seek replaces it.
+        self.backlog = BacklogIndex(queue, reader, settings, isolation.waived_below)
+        self.targeting = Targeting(
+            queue, reader, self.backlog, has_groups=settings.message_groups, is_owner=is_owner
+        )
         self._suspects = SuspectPolicy(queue, reader, isolation)
         self._appends = PendingAppends()
 
@@ -104,7 +114,7 @@ class LeaseScheduler:
     def is_caught_up(self) -> bool:
         """Whether applied or proposed entries lease all due records, and isolation is inactive."""
         is_at_end = self._queue.cursor == self._store.machine.next_offset
-        if not (self._appends.is_caught_up and is_at_end):
+        if not (self._appends.is_caught_up and is_at_end) or self.targeting.needs_turns:
             return False
         backlog = self.backlog
         return not (backlog.has_work or backlog.expiry.expired_rows or self.isolation.is_active)
@@ -139,6 +149,8 @@ class LeaseScheduler:
 
     def reoffer_oversized(self) -> None:
         self.backlog.oversized.clear()
+        if self.backlog.groups is not None:
+            self.backlog.groups.reoffer_oversized()
 
     def schedule(
         self,
@@ -150,17 +162,22 @@ class LeaseScheduler:
         settled: Sequence[int] = (),
         late_acks: Mapping[int, int] | None = None,
         is_reclaiming: bool = False,
+        returning: Iterable[int] = (),
         reserves: Sequence[tuple[Reserve, AttachedConsumer]] = (),
     ) -> TurnPlan:
         """Plans the entry at `index`, which also carries the acknowledgements in `settled`.
 
         `late_acks` has the bits that these take from waiting rows. An entry that `is_reclaiming`
         records leases none, because the policies have yet to see its effect. `reserves` get what
-        the consumers' credit leaves.
+        the consumers' credit leaves. The entry may requeue the records of `returning` leases.
         """
         queue, machine = self._queue, self._store.machine
         backlog = self._current_backlog(settings)
-        late_acks = late_acks or {}
+        late_acks, targeting = late_acks or {}, self.targeting
+        if targeting.scans:
+            targeting.begin_turn()
+            if targeting.is_selecting:
+                backlog.classifier.require(machine.stable_offset)
         plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
         self._appends.prune(machine.applied_index, index)
         self._appends.is_caught_up = False
@@ -169,7 +186,12 @@ class LeaseScheduler:
         if self._promised:
             self._promised = min(self._promised, consumers.credit)
         try:
-            is_synced = backlog.sync_from_state(now_ms, settled, can_promote=self._can_promote())
+            is_synced = backlog.sync_from_state(
+                now_ms, settled, can_promote=self._can_promote(), returning=returning
+            )
+            if backlog.suspects and targeting.is_selecting:
+                self.isolation.waive()  # The isolated consumers might not select them.
+                plan.is_partial, is_synced = True, False
             if is_synced and not is_reclaiming:
                 for row_id, bits in late_acks.items():
                     backlog.withhold(row_id, bits)
@@ -179,6 +201,10 @@ class LeaseScheduler:
                 if machine.compacted:
                     new_records -= machine.compacted.count(queue.cursor, machine.stable_offset)
                 available = backlog.ready.records + new_records
+                if targeting.needs_turns:
+                    available = queue.waiting_records + new_records
+                    targeting.search()
+                    plan.has_more_work |= targeting.is_searching
                 leases = self._lease_builder(consumers, settings, index, available)
                 self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
@@ -195,6 +221,9 @@ class LeaseScheduler:
                 self._promised += sum(group.bits.bit_count() for group in promoted)
             read_us = self.sizes.read_bytes // BYTES_PER_US
             self._reader.budget.spend(LEASE_US * leases.count + read_us)
+        if targeting.is_in_use:
+            has_capacity = plan.damage is None and (leases is None or plan.capacity > 0)
+            targeting.end_turn(is_partial=plan.is_partial, has_capacity=has_capacity)
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
         return plan
@@ -224,7 +253,7 @@ class LeaseScheduler:
         appends, budget = self._appends, self._reader.budget
         if settings.rules is not None and needs_classification(append.features, settings):
             self._promised = min(self._promised + append.record_count, consumers.credit)
-        if needs_classification(0, settings):
+        if needs_classification(0, settings) or self.targeting.needs_turns:
             appends.is_caught_up = False
             return []
         appends.prune(self._store.machine.applied_index, index)
@@ -234,6 +263,9 @@ class LeaseScheduler:
         is_plain = append.transaction is None and not needs_classification(
             append.features, settings
         )
+        if is_plain and settings.message_groups:
+            budget.spend(len(append.batch) // BYTES_PER_US + append.record_count // 8)
+            is_plain = not any(record.HasField("key") for record in records_in(append))
         proposed = ProposedAppend(index, append.record_count, len(append.batch), is_plain, size)
         grants: list[int] = []
         if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
@@ -253,8 +285,11 @@ class LeaseScheduler:
             outdated = self.backlog
             self._epoch = epoch
             self.backlog = BacklogIndex(self._queue, self._reader, settings, waived_below)
+            self.targeting.follow(self.backlog)
             outdated.classifier.close()
         self.backlog.classifier.configure(settings)
+        if self.backlog.groups is not None:
+            self.backlog.groups.is_held = self.holds_groups
         return self.backlog
 
     def _lease_builder(
@@ -301,6 +336,7 @@ class LeaseScheduler:
         self._lease_suspects(leases, now_ms)
         plan.has_more_work |= leases.is_full or bool(plan.dropped)
         is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
+        is_drained &= not self.targeting.needs_turns
         is_at_end = position == self._store.machine.next_offset  # No transaction is in the way.
         if is_at_end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
@@ -321,7 +357,8 @@ class LeaseScheduler:
     ) -> bool:
         """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
         queue, backlog, plan = self._queue, self.backlog, self.plan
-        if rules.priority_max and self._awaits_classification(leases.is_open or rules.drops_head):
+        is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
+        if rules.priority_max and self._awaits_classification(is_head_needed):
             return False
         if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
             return True
@@ -372,13 +409,24 @@ class LeaseScheduler:
             self.plan.leased_rows[row_id] = None
 
     def _lease_ready(self, leases: LeaseBuilder) -> None:
+        if not self.targeting.is_in_use:
+            self._lease_in_order(leases, sys.maxsize)
+            return
+        before = len(leases.taken)
+        is_cut_short = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
+        self.plan.has_more_work |= is_cut_short
+        self.plan.leased_rows.update((taken.source, None) for taken in leases.taken[before:])
+
+    def _lease_in_order(self, leases: LeaseBuilder, rounds: int) -> bool:
+        """Serves consumers that may receive any record. Returns False if it had to stop early."""
         backlog, ready, stored = self.backlog, self.backlog.ready, None
-        while ready and leases.is_open:
+        while ready and leases.is_open and rounds:
+            rounds -= 1
             row_id, bits, records_max = ready.next()
             row, place = self._queue.waiting[row_id], first_bit(bits)
             if not backlog.expiry.eligible(row_id, row):
                 self.plan.is_partial = True  # more rows expired than one time slice could remove
-                break
+                return False
             offset = row.base_offset + place
             if stored is None or not stored.base_offset <= offset < stored.next_offset:
                 stored = self._reader.find(offset)
@@ -396,6 +444,7 @@ class LeaseScheduler:
                 backlog.oversized.add(row_id, place, leases.consumers)
                 ready.put(row_id, row, bits ^ 1 << place)
                 self.plan.is_partial = True  # the unused credit may fit other oversized records
+        return True
 
     def _may_reserve(self, leases: LeaseBuilder) -> bool:
         """Selections are applied after ranges, so they would get higher ids than the reserves."""
@@ -509,11 +558,13 @@ class LeaseScheduler:
     def _can_postpone_classifying(self, leases: LeaseBuilder) -> bool:
         """Saves a Raft entry while consumers are busy. With key order, no new record overtakes."""
         is_saturated = bool(self.backlog.ready and self._queue.leases) and not leases.count
-        return is_saturated and self.backlog.key_order is not None and not self.is_classifying_all
+        is_saturated &= not (self.is_classifying_all or self.targeting.is_selecting)
+        return is_saturated and self.backlog.key_order is not None
 
     def _can_classify(self) -> bool:
         """Keeps half of the rows for leases and retries, or a tenth if nothing else is ready."""
-        key_order, is_starved = self.backlog.key_order, not self.backlog.ready
+        key_order = self.backlog.key_order
+        is_starved = not self.backlog.ready or self.targeting.is_selecting
         if key_order is not None and not key_order.has_capacity(is_starved=is_starved):
             return False
         return self._queue.row_count <= QUEUE_ROWS_MAX * (9 if is_starved else 5) // 10
@@ -523,7 +574,7 @@ class LeaseScheduler:
         queue, backlog = self._queue, self.backlog
         if backlog.key_order is not None and backlog.key_order.is_full:
             return False
-        if backlog.ready:
+        if backlog.ready and not self.targeting.is_selecting:
             return queue.row_count <= QUEUE_ROWS_MAX * 6 // 10
         # If nothing else could free a row, promoting is the only way forward.
         return queue.row_count < QUEUE_ROWS_MAX or queue.waiting_records == queue.delayed_records

@@ -24,6 +24,9 @@ class IsolatedConsumers(Protocol):
     def is_active(self) -> bool:
         """Whether `update` has to be called from time to time."""
 
+    def waive(self) -> None:
+        """Treats all suspects as ordinary records from now on."""
+
     def update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
 

@@ -30,6 +30,7 @@ class CreditAllocator:
         self.window = window
         self.session_id = consumer.session_id
         self.priority = consumer.priority
+        self.is_selective = bool(consumer.selector)
         self.partitions: frozenset[int] = frozenset()  # attached and not paused
         self.is_running = False
         self._pool = pool
@@ -118,7 +119,7 @@ class CreditAllocator:
             self._park(freed)
         else:
             self._pool.remove(self)
-        if self.priority and len(self._parking_order) > 1:
+        if self.priority and not self.is_selective and len(self._parking_order) > 1:
             spare = self.partitions if window.has_room else frozenset()
             if spare != self._announced:
                 self._announced = spare

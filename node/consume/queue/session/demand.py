@@ -24,6 +24,7 @@ class Waiter(Protocol):
     session_id: str
     priority: int
     partitions: frozenset[int]
+    is_selective: bool  # It has a selector, so the reports say nothing about its records.
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         """Directs credit to records of a partition, which is one of `ways` equally urgent ones.
@@ -50,6 +51,7 @@ class _PartitionSupply:
     def is_for(self, waiter: Waiter) -> bool:
         return (
             self.partition in waiter.partitions
+            and not waiter.is_selective
             and waiter.priority >= self.consumer_priority_min
             and self.session_id in ("", waiter.session_id)
         )
@@ -204,7 +206,7 @@ class DemandPool:
 
     def _enqueue(self, waiter: Waiter) -> None:
         key = waiter.priority, waiter.partitions
-        if self._keys.get(waiter) != key:
+        if self._keys.get(waiter) != key and not waiter.is_selective:
             self.remove(waiter)
             self._keys[waiter] = key
             self._groups.setdefault(key, OrderedDict())[waiter] = None

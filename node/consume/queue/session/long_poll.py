@@ -18,6 +18,7 @@ class LongPoll:
     ) -> None:
         self.session_id = request.consumer.session_id
         self.priority = 0
+        self.is_selective = bool(request.consumer.selector)
         self.partitions = frozenset(partitions)
         self._pool = pool
         self._records_max = request.records_max

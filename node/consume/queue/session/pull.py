@@ -25,10 +25,11 @@ from node.consume.queue.leader.leader_link import AttachedPartition
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import receipts_of
-from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.attached import AttachedConsumer, limits_of
 from node.consume.queue.session.demand import LOW_PRIORITY_EVERY
 from node.consume.queue.session.long_poll import LongPoll
 from node.consume.queue.session.supply_feed import DemandPools
+from node.consume.selectors import check_selector
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Subscription, Topic
 from node.metadata.topics.subscription_settings import QueueSettings, check_lease, queue_settings
@@ -51,6 +52,7 @@ _ID_BYTES_MAX = 200
 _LOOK_S = 2.0  # A longer wait takes several looks.
 _COVERED_LOOKS = 5  # A poll that supply reports cover looks once in this many intervals.
 _CLASSIFY_S = 0.25  # how long a look waits for the leader to classify new records
+_SEARCH_S = 0.5  # the same for the search of a selector
 _PATIENCE_S = 1.0  # for partitions without a leader; elections take less time
 _LATE_S = 0.25  # A leader's response may arrive this long after its wait has ended.
 _PAUSE_S = 0.05
@@ -76,7 +78,16 @@ class _Search:
     @property
     def is_passive(self) -> bool:
         """Whether it needs no look to find an earlier attempt or to renew leases."""
-        return self.is_single_attempt and not self.look.caller
+        return self.is_single_attempt and not (self.look.caller or self.is_selective)
+
+    @property
+    def is_selective(self) -> bool:
+        return self.look.HasField("selective")
+
+    @property
+    def waits_at_leaders(self) -> bool:
+        """Whether supply reports cannot take the place of a look that waits."""
+        return self.has_idle_expiry or self.is_selective
 
 
 class PullService:
@@ -138,6 +149,9 @@ class PullService:
         settings = queue_settings(subscription.settings)
         request = _leader_request(pull, subscription.subscription_id, session_id, settings)
         partitions = requested_partitions(pull.partitions, topic)
+        if pull.selector:
+            check_selector("selector", pull.selector)
+            await self._router.ensure_cluster_version(features.SELECTORS)
         deadline = Deadline.of(call, wait_ms=pull.wait_ms)
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
         answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
@@ -152,6 +166,7 @@ class PullService:
                 session_id=request.consumer.session_id,
                 caller=sessions_of(session_id) if pull.session_timeout_ms else "",
                 lease_ms=request.consumer.lease_ms,
+                selective=request.consumer if pull.selector else None,
             ),
             deadline,
             by_priority=draw % LOW_PRIORITY_EVERY > 0,
@@ -239,8 +254,8 @@ class PullService:
         async with TaskGroup("pull") as tasks:
             tasks.start(self._look_periodically(search, poll), name="look")
             if search.follows_growth:
-                tasks.start(self._follow_growth(search, poll), name="growth")
-            for partition in search.partitions if search.has_idle_expiry else search.unreported:
+                tasks.start(self._follow_growth(search, poll, tasks, until), name="growth")
+            for partition in search.partitions if search.waits_at_leaders else search.unreported:
                 waiting = self._wait_at_leader(search, poll, partition, until)
                 tasks.start(waiting, name=str(partition))
             while (candidate := await poll.next_partition(until)) is not None:
@@ -252,10 +267,15 @@ class PullService:
             tasks.cancel()
         return leased
 
-    async def _follow_growth(self, search: _Search, poll: LongPoll) -> None:
+    async def _follow_growth(
+        self, search: _Search, poll: LongPoll, tasks: TaskGroup, until: float
+    ) -> None:
         async for topic, added in self._router.growths(search.topic):
             search.topic, search.partitions = topic, [*search.partitions, *added]
             poll.add_partitions(added)
+            for partition in added if search.waits_at_leaders else ():
+                waiting = self._wait_at_leader(search, poll, partition, until)
+                tasks.start(waiting, name=str(partition))
 
     async def _look_periodically(self, search: _Search, poll: LongPoll) -> None:
         """Renews the caller's leases, and finds what supply reports leave out: errors, records too
@@ -277,11 +297,11 @@ class PullService:
     async def _wait_at_leader(
         self, search: _Search, poll: LongPoll, partition: int, until: float
     ) -> None:
-        """Polls a leader that measures idleness, or one of a release without supply reports."""
+        """Polls a leader that measures idleness, searches for a selector, or sends no reports."""
         look, loop = own.PullLookRequest(), asyncio.get_running_loop()
         look.MergeFrom(search.look)
         group_id = search.topic.group_ids[partition]
-        while search.has_idle_expiry or partition in search.unreported:
+        while search.waits_at_leaders or partition in search.unreported:
             look.wait_ms = max(0, int(1000 * min(_LOOK_S, until - loop.time())))
             with contextlib.suppress(RequestRefused):  # the periodic look reports it
                 within = Deadline(_LOOK_S + _LATE_S)
@@ -326,6 +346,8 @@ class PullService:
         if leader.idle_mark.is_set:
             await leader.idle_mark.record_use()
         holds = request.session_id in leader.queue.session_numbers
+        if request.HasField("selective") and not holds:
+            return await _look_selectively(leader, request)
         if not holds:
             await _refresh_supply(local, leader)
         if request.wait_ms and not holds:
@@ -477,6 +499,7 @@ def _leader_request(
             session_id=sessions_of(session_id) + request.request_id,
             lease_ms=lease_ms or LEASE_MS,
             key_runs=request.key_runs,
+            selector=request.selector,
             message_bytes_max=message_bytes_max,
             accepts_zstd=accepts_zstd(request.accept_codecs),
         ),
@@ -520,6 +543,35 @@ def _has_records(leader: QueueLeader) -> bool:
     return (
         leader.supply.current.records > 0 or leader.planner.has_records
     ) and not leader.sessions.is_reserved()
+
+
+async def _look_selectively(
+    leader: QueueLeader, request: own.PullLookRequest
+) -> own.PullLookResponse:
+    """Waits for a match. Without `wait_ms`, it waits only briefly for the search to end."""
+    targeting, consumer = leader.scheduler.targeting, request.selective
+    await leader.planner.refresh_hold()
+    with targeting.searching(consumer.selector, limits_of(consumer)) as scan:
+
+        def has_records() -> bool:
+            can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.is_reserved()
+            return can_lease and scan.has_match
+
+        leader.lifetime.waiting_pulls += 1
+        leader.wake()
+        try:
+            async with asyncio.timeout(request.wait_ms / 1000 or _SEARCH_S):
+                while not leader.has_ended:
+                    await leader.supply.next_update()
+                    is_over = scan.has_match or targeting.is_exhausted(scan)
+                    if has_records() or (is_over and not request.wait_ms):
+                        break
+        except TimeoutError:
+            pass
+        finally:
+            leader.lifetime.waiting_pulls -= 1
+        head = scan.matches.head()
+        return own.PullLookResponse(has_records=has_records(), priority=-head[0] if head else 0)
 
 
 async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:

@@ -1,0 +1,110 @@
+"""Searches a queue's available records for those that match one selector."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.batch_reader import BatchReader
+from node.consume.queue.scheduling.budget import ROW_US
+from node.consume.queue.targeting.available import AvailableRows
+from node.consume.queue.targeting.lane import Head, Lane
+from node.filters.jms_fields import selector_lookup
+from node.filters.selector import compile_selector
+from node.partition.offset_bits import lowest, offsets_of
+from node.partition.queue_rows import Waiting, below
+
+_LOOK_AHEAD_RECORDS = 2_048
+_BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembering them.
+_STEP_US = 1_000  # of evaluations, between two checks of the time
+
+
+class SelectorScan:
+    """Moves through the records in offset order, and remembers only those that match.
+
+    Every available record below `position` has been evaluated or is in `unexamined`. A record that
+    becomes available behind the position, such as a retry, is added there. `mask` hides records
+    from `matches` without forgetting them.
+
+    `consumers` and `callers` use the scan now, and somebody last did so at loop time `used_at`.
+    """
+
+    def __init__(self, text: str, available: AvailableRows, mask: Callable[[int], int]) -> None:
+        self.consumers: dict[AttachedConsumer, None] = {}
+        self.callers = 0
+        self.used_at = 0.0
+        self._selector = compile_selector(text)
+        self._mask = mask
+        self.restart(available)
+
+    def restart(self, available: AvailableRows) -> None:
+        self.position = 0
+        self.matches = Lane(available, self._mask)
+        self.unexamined = Lane(available)
+        self._available = available
+
+    def row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
+        if gained and (behind := gained & below(row, self.position)):
+            self.unexamined.add(row_id, behind)
+            if len(self.unexamined.bits) > _BEHIND_ROWS_MAX and row.history.delivery_count:
+                self.restart(self._available)
+        if row_id in self.matches.bits:
+            self.matches.queue(row_id)
+
+    @property
+    def is_complete(self) -> bool:
+        return self.position >= self._available.end and self.unexamined.head() is None
+
+    def is_certain(self, head: Head) -> bool:
+        """Returns whether no record that has yet to be evaluated comes before this one."""
+        if (unexamined := self.unexamined.head()) is not None and unexamined < head:
+            return False
+        position, priority = self.position, -head[0]
+        return position >= self._available.end or all(
+            end <= position for other, end in self._available.ends.items() if other > priority
+        )
+
+    @property
+    def has_match(self) -> bool:
+        """Whether the next record is known."""
+        return (head := self.matches.head()) is not None and self.is_certain(head)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the scan is incomplete and has less than its consumers could soon take."""
+        if self.is_complete:
+            return False
+        if self.unexamined.head() is not None or not self.has_match:
+            return True
+        return not self.matches.has_many_rows and self.matches.count() < _LOOK_AHEAD_RECORDS
+
+    def step(self, reader: BatchReader) -> Iterator[int]:
+        """Works for about a millisecond, and yields the rows in which it has found matches."""
+        available, budget = self._available, reader.budget
+        if (head := self.unexamined.head()) is None:
+            end, row_ids = available.block_from(self.position)
+            for row_id in row_ids:
+                row = available.rows[row_id]
+                self.unexamined.add(row_id, below(row, end) & ~below(row, self.position))
+                budget.spend(ROW_US)
+            self.position = end
+            budget.spend(ROW_US)
+            return
+        row_id, selector, until_us = head[2], self._selector, budget.spent_us + _STEP_US
+        row, count = available.rows[row_id], max(1, _STEP_US // selector.cost_us)
+        deliveries = row.history.delivery_count + 1
+        examined = found = 0
+        offered = lowest(self.unexamined.visible(row_id), count)
+        for stored, bits in reader.split(row.base_offset, offered):
+            records, shift = reader.records(stored), row.base_offset - stored.base_offset
+            for place in offsets_of(shift, bits):
+                if selector.matches(selector_lookup(records[place], deliveries)):
+                    found |= 1 << place - shift
+            examined |= bits
+            budget.spend(selector.cost_us * bits.bit_count())
+            if budget.spent_us >= until_us:
+                break
+        self.unexamined.discard(row_id, examined)
+        if found:
+            self.matches.add(row_id, found)
+            yield row_id

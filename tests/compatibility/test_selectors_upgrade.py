@@ -1,0 +1,60 @@
+"""Tests selectors and message groups across a rolling upgrade from a release without them."""
+
+from __future__ import annotations
+
+import pytest
+
+from node.local_cluster import LocalCluster
+from quorumq import connect
+from quorumq.errors import QuorumqError
+from tests.compatibility.releases import Releases
+from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.integration.watching import until_none
+
+RED = "color = 'red'"
+
+
+async def consumed(client, subscription: str, **options) -> bytes:
+    async with client.consumer("jobs", subscription, window_records=1, **options) as consumer:
+        record = await anext(consumer)
+        record.ack()
+        await record.settled()
+        return record.value
+
+
+@pytest.mark.exhaustive
+async def test_they_are_refused_until_all_nodes_are_upgraded(release: Releases) -> None:
+    cluster = LocalCluster(environment=release("a23290fc").environment, settings=SETTINGS)
+    async with cluster, await connect(cluster.servers) as client:
+        await client.admin.create_topic("jobs")
+        await client.admin.create_subscription("jobs", "q", kind="queue")
+        async with client.producer("jobs") as producer:
+            for number, color in enumerate(["blue", "red", "blue", "red"]):
+                await producer.send_and_wait(b"%d" % number, key=b"a", headers={"color": color})
+
+        await upgrade(cluster, client, 1)
+        async with await connect([cluster.nodes[1].client_endpoint]) as upgraded:
+            create = upgraded.admin.create_subscription
+            for call in (
+                lambda: upgraded.pull("jobs", "q", selector=RED),
+                lambda: consumed(upgraded, "q", selector=RED),
+                lambda: create("jobs", "grouped", kind="queue", message_groups=True),
+                lambda: create("jobs", "red", kind="queue", selector=RED),
+            ):
+                with pytest.raises(QuorumqError) as refused:
+                    await call()
+                assert refused.value.reason in ("FEATURE_NOT_ENABLED", "BAD_CONFIG")
+
+        for node_id in (2, 3):
+            await upgrade(cluster, client, node_id)
+        await until_none(lambda: outdated(cluster, client))
+        assert await consumed(client, "q", selector=RED) == b"1"
+        assert [one.value for one in await client.pull("jobs", "q", 9, selector=RED)] == [b"3"]
+        assert await consumed(client, "q") == b"0"
+        await client.admin.create_subscription(
+            "jobs", "grouped", kind="queue", start="earliest", message_groups=True
+        )
+        (held,) = await client.pull("jobs", "grouped", lease_ms=120_000)
+        for node_id in cluster.nodes:
+            await upgrade(cluster, client, node_id)
+        assert (held.value, await client.pull("jobs", "grouped", wait_ms=500)) == (b"0", [])

@@ -1,0 +1,198 @@
+"""Tests selectors, message groups and takeovers for the consumers of protocol adapters."""
+
+import asyncio
+
+import pytest
+
+from node.consume.push.source import Disposition
+from node.consume.queue.targeting import targeting
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.queues_pb2 import DeclareQueueRequest
+from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.declared import declared
+from tests.simulation.api.secured import refused
+from tests.simulation.transient.harness import OwningConnection, RecordingReceiver, service_of
+from tests.unit.consume.test_targeting import BLUE, RED, colored
+
+both_kinds = pytest.mark.parametrize("is_transient", [False, True], ids=["replicated", "transient"])
+
+
+class Pushed:
+    """Reaches the queue `q`, which is replicated or belongs to a connection of node 1."""
+
+    def __init__(self, cluster, is_transient):
+        self.cluster = cluster
+        self.owner = OwningConnection(cluster, 1).owner if is_transient else None
+        self.sent = 0
+
+    async def declare(self, **config):
+        request = DeclareQueueRequest(name="q", config=config)
+        await api_of(self.cluster).queues.declare_queue(request, ANYONE, self.owner)
+
+    async def send(self, color="red", count=1, **fields):
+        for _ in range(count):
+            record = colored(color, value=b"%d" % self.sent, **fields)
+            self.sent += 1
+            if self.owner is None:
+                await api_of(self.cluster).publisher.publish("q", [record], ANYONE)
+            else:
+                service = service_of(self.cluster, 1)
+                queue = service.find("default", "q")
+                service.submit(queue, record.SerializeToString(), lambda _: None)
+        await asyncio.sleep(0.3)
+
+    async def consumer(self, prefetch=99, *, via=1, **options):
+        api, receiver = api_of(self.cluster, via), RecordingReceiver(prefetch=prefetch)
+        queue = await api.queues.open("q", ANYONE, self.owner)
+        receiver.consumption = await api.consuming.consume(queue, receiver, ANYONE, **options)
+        receiver.consumption.wake()
+        await asyncio.sleep(0.3)
+        return receiver
+
+
+def numbers(receiver):
+    return [int(value) for value in receiver.values]
+
+
+async def settle(receiver, disposition=Disposition.ACKNOWLEDGE, **options):
+    receipts, receiver.unsettled = receiver.unsettled, []
+    receiver.consumption.source.settle(receipts, disposition, **options)
+    receiver.consumption.wake()
+    await receiver.consumption.source.flush()
+    await asyncio.sleep(0.3)
+
+
+def with_queue(is_transient, scenario, *, nodes=1, **config):
+    async def run(cluster):
+        queue = Pushed(cluster, is_transient)
+        await queue.declare(**config)
+        await scenario(queue)
+
+    simulate(run, nodes=nodes)
+
+
+@both_kinds
+def test_consumers_of_one_node_get_what_they_select(is_transient):
+    async def scenario(queue):
+        await queue.send("blue", 2)
+        await queue.send("red", 2)
+        await queue.send("red", priority=5)
+        first, second = [await queue.consumer(1, selector=RED) for _ in range(2)]
+        assert (numbers(first), numbers(second)) == ([4], [2])
+        await settle(first, Disposition.RETURN)
+        assert [one.delivery_count for one in first.messages] == [1, 1]
+        assert numbers(await queue.consumer()) == [0, 1, 3]
+        with refused("BAD_REQUEST", "selector"):
+            await queue.consumer(selector="color =")
+
+    with_queue(is_transient, scenario, priority_max=9)
+
+
+@both_kinds
+def test_groups_stay_with_consumers_of_one_node_and_fail_over(is_transient):
+    async def scenario(queue):
+        slow = await queue.consumer(1)
+        await queue.send(count=3, key=b"a")
+        fast = await queue.consumer()
+        await queue.send(key=b"b")
+        await queue.send()
+        assert (numbers(slow), numbers(fast)) == ([0], [3, 4])
+        await settle(slow)
+        slow.consumption.cancel()
+        await asyncio.sleep(1)
+        assert (numbers(slow), numbers(fast)) == ([0, 1], [3, 4])
+        await settle(slow, Disposition.REQUEUE)
+        assert numbers(fast) == [3, 4, 1, 2]
+
+    with_queue(is_transient, scenario, message_groups=True, priority_max=9)
+
+
+@both_kinds
+def test_a_closed_group_can_move(is_transient):
+    async def scenario(queue):
+        first = await queue.consumer(1)
+        await queue.send(key=b"a", closes=True)
+        second = await queue.consumer()
+        await queue.send(key=b"a")
+        assert numbers(second) == []
+        first.prefetch = 0
+        await settle(first)
+        assert numbers(second) == [1]
+
+    with_queue(is_transient, scenario, message_groups=True)
+
+
+@both_kinds
+def test_the_oldest_consumer_that_takes_over_gets_everything(is_transient):
+    async def scenario(queue):
+        plain = await queue.consumer()
+        await queue.send(key=b"a")
+        await settle(plain)
+        first = await queue.consumer(takes_over=True)
+        second = await queue.consumer(takes_over=True, via=1 if is_transient else 2)
+        await queue.send(key=b"a")
+        if not is_transient:
+            catalog = queue.cluster.nodes[1].broker.catalog
+            group = queue.cluster.leader(catalog.topic_by_name("default/q").group_ids[0]).group
+            voters = group.configuration.voters
+            group.transfer_leadership(next(one for one in voters if one != group.replica_id))
+            await asyncio.sleep(1)
+        first.consumption.cancel()
+        await queue.send()
+        assert [numbers(one) for one in (plain, first, second)] == [[0], [1], []]
+        await settle(first, Disposition.REQUEUE)
+        assert numbers(second) == [1, 2]
+        await settle(second)
+        second.consumption.cancel()
+        await queue.send(key=b"a")
+        assert numbers(plain) == [0, 3]
+
+    with_queue(is_transient, scenario, nodes=1 if is_transient else 3, message_groups=True)
+
+
+@both_kinds
+def test_a_queue_with_a_selector_keeps_only_its_matches(is_transient):
+    async def scenario(queue):
+        await queue.send("blue")
+        await queue.send("red")
+        assert numbers(await queue.consumer()) == [1]
+
+    with_queue(is_transient, scenario, selector=RED)
+
+
+def test_a_consumer_learns_that_the_queue_has_too_many_selectors(monkeypatch):
+    async def scenario(queue):
+        await queue.consumer(selector=RED)
+        with refused("QUOTA", "selectors"):
+            await queue.consumer(selector=BLUE)
+
+    monkeypatch.setattr(targeting, "SELECTORS_MAX", 1)
+    with_queue(False, scenario)
+
+
+def test_a_settlement_reports_its_loss_and_a_rejection_its_reason():
+    async def scenario(queue):
+        dead, lost = await declared(queue.cluster, "dead"), []
+        receiver = await queue.consumer()
+        await queue.send()
+        source = receiver.consumption.source
+        assert source.place_of(receiver.unsettled[0]) == (0, 0)
+        await settle(receiver, Disposition.REJECT, reason="poison", on_lost=lambda: lost.append(0))
+        (letter,) = await dead.drain()
+        assert (b"poison" in letter.SerializeToString(), lost) == (True, [])
+        await queue.send()
+        receiver.prefetch = 0
+        receiver.consumption.wake()
+        api = api_of(queue.cluster).admin
+        request = admin.ListSessionsRequest(topic="q", subscription="queue")
+        (session,) = (await api.list_sessions(request, ANYONE)).sessions
+        await api.release_leases(
+            admin.ReleaseLeasesRequest(
+                topic="q", subscription="queue", session_id=session.session_id
+            ),
+            ANYONE,
+        )
+        await settle(receiver, on_lost=lambda: lost.append(1))
+        assert set(lost) == {1}
+
+    with_queue(False, scenario, dead_letter_exchange="", dead_letter_routing_key="dead")
