@@ -21,6 +21,7 @@ WRITES = (
     "amqp-publish",
     "transact",
     "redis-add",
+    "stomp-send",
 )
 LAST_LOOK = ("drain", "bank-close", "read-replica")
 SLICE_S = 0.5
@@ -211,7 +212,9 @@ class RunFigures:
                 part.latencies.append(took_ms)
             elif f == "settle":
                 part.ends["settled"] += len(event["value"])
-            elif f in ("sqs-delete", "amqp-ack"):
+            elif f in ("sqs-delete", "amqp-ack") or (
+                f == "stomp-ack" and event["value"]["ending"] != "abort"
+            ):
                 part.ends["settled"] += len(event["value"]["values"])
             elif f == "redis-ack":
                 part.ends["settled"] += event["value"]["count"]

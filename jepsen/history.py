@@ -119,6 +119,16 @@ are [[id, value], …]. A `fail` means that the node replied with an error that 
     redis-sweep   {} → {entries} that the drain claimed, whether or not they were idle
     drain         null → []: with its `ok` the groups have no new or pending entries
 
+**stomp**: each connection is a process. An inbox is a queue or a durable subscription. `sends` are
+[[inbox, value], …], and `ending` is "commit", "abort", or null outside a transaction. An `ok` means
+that the receipt has arrived.
+
+    stomp-send      {sends, ending}
+    stomp-subscribe {inbox}
+    stomp-deliver   {inbox} → the same and {messages: [[value, redelivered], …]}
+    stomp-ack       {inbox, values, sends, ending}
+    drain           null → []: with its `ok` no inbox delivers any more
+
 **registers**:
 
     read          [register, null] → [register, value]; null: it was never written

@@ -42,7 +42,7 @@ FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 WORKERS = ("--nodes=3", "--workers=2", "--partitions=6")
 SUITES = {
-    # Every protocol meets faults once. Kafka, AMQP and Redis share the last run.
+    # Every protocol meets faults once. Kafka, AMQP and Redis share the third run.
     "ci": (
         CI_SECONDS,
         (
@@ -54,6 +54,7 @@ SUITES = {
                 (*KAFKA, IN_TURN, "--rate=900"),
                 30,
             ),
+            Mix("stomp", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), 20),
         ),
     ),
     "full": (
@@ -89,6 +90,8 @@ SUITES = {
             Mix("amqp", "kill,partition", SECURE),
             Mix("redis", THREE_FAULTS, (IN_TURN,)),
             Mix("redis", "kill,partition,clock", (*SECURE, IN_TURN)),
+            Mix("stomp", THREE_FAULTS, (IN_TURN,)),
+            Mix("stomp", "kill,partition,pause", (*SECURE, IN_TURN)),
             Mix("log", "kill,partition", FIVE_REPLICAS),
             Mix("keys", "partition,pause"),
             Mix("bank", FOUR_FAULTS, (IN_TURN,)),

@@ -20,6 +20,7 @@ from jepsen.checkers.records import Handler, Records
 from jepsen.checkers.redis import RedisChecker
 from jepsen.checkers.registers import RegisterChecker
 from jepsen.checkers.sqs import SqsChecker
+from jepsen.checkers.stomp import StompChecker
 from jepsen.history import NEMESIS, HistoryEvent
 
 GROUPS = "groups"  # the workload whose consumers get each partition in order
@@ -28,6 +29,7 @@ SQS = "sqs"
 AMQP = "amqp"
 BANK = "bank"
 REDIS = "redis"
+STOMP = "stomp"
 COMPACTION = "compaction"
 GROWTH, GROWTH_GROUPS = "growth", "growth-groups"
 
@@ -81,6 +83,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [BankChecker()]
     if workload == REDIS:
         return [RedisChecker()]
+    if workload == STOMP:
+        return [StompChecker()]
     is_compacted = workload == COMPACTION
     checkers: list[Checker] = [
         CoverageChecker(records),

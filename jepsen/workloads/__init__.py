@@ -18,6 +18,7 @@ from jepsen.workloads.producer_restart import ProducerRestartWorkload
 from jepsen.workloads.redis import RedisWorkload
 from jepsen.workloads.registers import RegistersWorkload
 from jepsen.workloads.sqs import SqsWorkload
+from jepsen.workloads.stomp import StompWorkload
 from jepsen.workloads.workload import KAFKA, Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
@@ -33,6 +34,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "sqs": SqsWorkload,
     "amqp": AmqpWorkload,
     "redis": RedisWorkload,
+    "stomp": StompWorkload,
     "compaction": CompactionWorkload,
     "growth": GrowthWorkload,
     "growth-groups": GrowthGroupsWorkload,
