@@ -74,7 +74,8 @@ async def test_default_ports_match_the_client_library() -> None:
 
 async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
     (tmp_path / "cluster.py").write_text("raise SystemExit('imported from the working directory')")
-    async with dev(f"--port={port}", "--kafka", "--amqp", cwd=tmp_path) as (process, banner):
+    protocols = ("--kafka", "--amqp", "--activemq")
+    async with dev(f"--port={port}", *protocols, cwd=tmp_path) as (process, banner):
         directory = Path(re.findall(r"logs: (\S+)", banner)[0])
         async with await connect(f"127.0.0.1:{port}") as client:
             await client.admin.create_topic("t")
@@ -89,7 +90,9 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
         assert list((await asyncio.to_thread(kafka.list_topics, timeout=30)).topics) == ["t"]
         del kafka
         assert f"  amqp://127.0.0.1:{port + 20}/%2F\n" in banner
-        assert not is_free(port + 20)
+        assert f"  failover:(tcp://127.0.0.1:{port + 180})\n" in banner
+        assert f"  stomp://127.0.0.1:{port + 140}  ws://127.0.0.1:{port + 160}\n" in banner
+        assert not any(is_free(port + offset) for offset in (20, 140, 160, 180))
         assert directory.exists()
         process.send_signal(signal.SIGINT)
         assert await process.wait() == 0

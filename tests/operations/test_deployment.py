@@ -125,6 +125,12 @@ def amqp_product(address):
         return connection._impl.server_properties["product"]
 
 
+def first_reply(address, request):
+    with socket.create_connection(address, timeout=30) as connection:
+        connection.sendall(request)
+        return connection.recv(1024)
+
+
 def kafka_brokers(address):
     request = MetadataRequest(topics=[], version=1)
     request.with_header()
@@ -145,6 +151,7 @@ def kafka_brokers(address):
 )
 async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls, workers):
     overlays = ["compose.sqs.yaml", "compose.kafka.yaml", "compose.amqp.yaml"]
+    overlays += ["compose.activemq.yaml"]
     overlays += ["compose.tls.yaml"] * tls + ["compose.workers.yaml"] * (workers > 1)
     services = compose_services(network.folder, "compose.yaml", *overlays)
     environment, mounts = {}, []
@@ -182,6 +189,9 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls,
             lambda: sorted(network.call(kafka_brokers, ports[1])) == ports, "the Kafka addresses"
         )
         assert network.call(amqp_product, ("127.0.0.1", 5673)) == "quorumq"
+        login = b"CONNECT\naccept-version:1.2\nhost:localhost\n\n\0"
+        assert network.call(first_reply, ("127.0.0.1", 61623), login).startswith(b"CONNECTED\n")
+        assert b"ActiveMQ" in network.call(first_reply, ("127.0.0.1", 61626), b"")
     assert "Uid:\t10001\t" in Path(f"/proc/{nodes['node-1'].process.pid}/status").read_text()
     assert nodes["node-1"].stop(40) == 0
     assert round_trip(host)[0] == 90
@@ -200,7 +210,16 @@ async def test_the_chart_passes_lint_and_names_this_release(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "port"), [("sqs", 9460), ("kafka", 9092), ("amqp", 5672), ("redis", 6379)]
+    ("name", "port"),
+    [
+        ("sqs", 9460),
+        ("kafka", 9092),
+        ("amqp", 5672),
+        ("redis", 6379),
+        ("openwire", 61616),
+        ("stomp", 61613),
+        ("stompWebSocket", 61614),
+    ],
 )
 async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, port):
     for values in ([], [f"--set={name}=null"]):
@@ -209,9 +228,9 @@ async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, p
     manifests = succeeded(helm_offline(tmp_path, "template", "quorumq", CHART, enabled))
     found = {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(manifests)}
     (container,) = found["StatefulSet", "quorumq"]["spec"]["template"]["spec"]["containers"]
-    assert {"name": f"QUORUMQ_{name.upper()}_LISTEN", "value": f"0.0.0.0:{port}"} in container[
-        "env"
-    ]
+    name = name.replace("WebSocket", "-websocket")
+    variable = config.variable_of(f"{name.replace('-', '_')}_listen")
+    assert {"name": variable, "value": f"0.0.0.0:{port}"} in container["env"]
     assert {"name": name, "containerPort": port} in container["ports"]
     ports = found["Service", "quorumq"]["spec"]["ports"]
     assert {"name": name, "port": port, "targetPort": name} in ports
@@ -261,6 +280,7 @@ async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
         "--set=shutdownDelaySeconds=null",  # as after `--reuse-values` from an older chart
         "--set=proxyProtocol.networks={10.0.1.0/24,fd00::/8},proxyProtocol.listeners={amqp}",
         "--set=trustedProxies.networks={10.0.2.7},trustedProxies.header=forwarded",
+        "--set=stompWebSocket.enabled=true,stompWebSocket.origins={https://a.example,http://b:81}",
     ]
     manifests = yaml.safe_load_all(succeeded(helm_offline(tmp_path, "template", CHART, *values)))
     (pod,) = [one["spec"]["template"]["spec"] for one in manifests if one["kind"] == "StatefulSet"]
@@ -272,6 +292,7 @@ async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
     assert node.proxy_protocol_networks == ("10.0.1.0/24", "fd00::/8")
     assert (node.proxy_protocol_listeners, node.proxy_protocol_optional) == (("amqp",), False)
     assert (node.trusted_proxies, node.trusted_proxy_header) == (("10.0.2.7/32",), "forwarded")
+    assert node.stomp_websocket_origins == ("https://a.example", "http://b:81")
 
 
 @pytest.mark.parametrize(
