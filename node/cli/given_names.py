@@ -108,6 +108,8 @@ class _ResolvingCallback:
         except failures.CommandFailed as failure:
             typed = next((given[key] for key in names if key in self._topics), None)
             if isinstance(typed, str):
+                if (place := _place_of_queue(failure, typed, given)) is not None:
+                    return self._callback(**{**resolved, **place})
                 _explain(failure, typed, given)
             raise
 
@@ -161,11 +163,40 @@ async def _has_subscription(topic: str, client: Client, name: str) -> bool:
     return any(one.name == name for one in await client.admin.list_subscriptions(topic))
 
 
+def _is_subscription_implied(given: dict[str, Any]) -> bool:
+    source = click.get_current_context().get_parameter_source("subscription")
+    return source is click.core.ParameterSource.DEFAULT and bool(given["subscription"])
+
+
+def _place_of_queue(
+    failure: failures.CommandFailed, typed: str, given: dict[str, Any]
+) -> dict[str, str] | None:
+    """Finds a queue that is not stored under its own name, such as that of a virtual topic."""
+
+    async def find(client: Client) -> str | None:
+        for namespace, name in _places(typed):
+            for one in await client.routing.list_queues(namespace=namespace, prefix=name):
+                if one.name == name and one.topic:
+                    return f"{one.topic} {one.subscription}"
+        return None
+
+    is_missing = failure.reason in ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
+    if is_missing and "topic" in given and _is_subscription_implied(given):
+        with suppress(failures.CommandFailed):
+            if found := _look_up(find):
+                return dict(zip(("topic", "subscription"), found.split(), strict=True))
+    return None
+
+
+def _places(typed: str) -> list[tuple[str, str]]:
+    """Returns the namespaces and names that the name of a queue or an exchange may stand for."""
+    first, _, rest = typed.partition("/")
+    return [("default", typed), *([(first, rest)] if rest and is_short_name(first) else [])]
+
+
 def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any]) -> None:
     """Raises a more helpful error if the name belongs to something else."""
-    source = click.get_current_context().get_parameter_source("subscription")
-    is_implied = source is click.core.ParameterSource.DEFAULT and given["subscription"]
-    if failure.reason == "SUBSCRIPTION_NOT_FOUND" and is_implied:
+    if failure.reason == "SUBSCRIPTION_NOT_FOUND" and _is_subscription_implied(given):
         raise click.UsageError(f"{typed} is not a queue, so SUBSCRIPTION is required") from failure
     if failure.reason == "TOPIC_NOT_FOUND":
         hint = None
@@ -176,9 +207,7 @@ def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any])
 
 
 async def _other_meaning(typed: str, client: Client) -> str | None:
-    first, _, rest = typed.partition("/")
-    places = [("default", typed), *([(first, rest)] if rest and is_short_name(first) else [])]
-    for namespace, name in places:
+    for namespace, name in _places(typed):
         queues = await client.routing.list_queues(namespace=namespace, prefix=name)
         if any(one.name == name and not one.topic for one in queues):
             return "it is an exclusive queue, which has no topic. See `quorumq queue describe`"

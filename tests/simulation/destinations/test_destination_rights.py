@@ -1,0 +1,102 @@
+"""Tests that ACL entries and quotas apply to destinations."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from node.auth.options import AuthMode, SecurityOptions
+from node.protocols.activemq.destinations.destination import parse_destination
+from node.protocols.activemq.destinations.errors import Problem
+from tests.simulation.api.secured import ROOT_TOKEN, Secured
+from tests.simulation.destinations.harness import fails, simulate
+
+
+class Users(Secured):
+    async def jms(self, name, *rights, **options):
+        """Returns the connection of a new user, which has logged in."""
+        context = (await self.user(name, *rights))()
+        await self.manage.queues.list(context)
+        return self.cluster.jms(context=lambda: replace(context), **options)
+
+
+@pytest.fixture
+def run(tmp_path):
+    (tmp_path / "root.token").write_text(ROOT_TOKEN)
+    security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "root.token")
+    return lambda scenario: simulate(
+        lambda cluster: scenario(Users(cluster, tmp_path)), security=security
+    )
+
+
+def test_each_use_needs_its_right(run):
+    async def scenario(users):
+        owner = await users.jms("owner", "admin default/shop*")
+        producer = await users.jms("producer", "produce default/shop*")
+        consumer = await users.jms("consumer", "consume default/shop.a*")
+        await consumer.client.claim_client_id("app")
+        names = ["shop.a", "topic://shop.a.events", "topic://shop.b.events"]
+        for name in names:
+            with fails(Problem.SECURITY):
+                await producer.send(name, "cannot create")
+            await owner.client.prepare_producer(parse_destination(name))
+            with fails(Problem.SECURITY):
+                await consumer.send(name, "x")
+            for options in ({}, {"is_browser": True}):
+                with fails(Problem.SECURITY):
+                    await producer.subscribe(name, **options)
+        with fails(Problem.SECURITY):
+            await consumer.subscribe("topic://shop.>", durable_name="wide")
+        durable = await consumer.subscribe("topic://shop.a.>", durable_name="d")
+        visible = await consumer.subscribe("topic://shop.>,queue://shop.a")
+        for name in names:
+            await producer.send(name, name)
+        assert sorted(await visible.bodies(2)) == names[:2]
+        assert await durable.bodies(1) == [names[1]]
+        await users.revoke("consumer", "consume default/shop.a*")
+        await users.revoke("producer", "produce default/shop*")
+        await users.cluster.until(lambda: visible.error, "the revocation")
+        with fails(Problem.SECURITY):
+            await producer.send("shop.a", "x")
+
+    run(scenario)
+
+
+def test_replies_need_no_entry_but_cannot_be_misdirected(run):
+    async def scenario(users):
+        responder = await users.jms("responder", "admin default/*")
+        requester = await users.jms("requester", "produce default/requests", connection_id="ID:a")
+        replies = parse_destination("temp-queue://ID:a:1")
+        await responder.send("requests,topic://secret", "x")
+        await requester.client.create_temporary(replies)
+        consumer = await requester.subscribe(str(replies))
+        await requester.send("requests", "ping", reply_to=replies)
+        other = await users.jms("other", "consume default/requests", connection_id="ID:a")
+        await other.send(str(replies), "pong")
+        assert await consumer.bodies(1) == ["pong"]
+        with fails(Problem.INVALID_DESTINATION):
+            await other.client.create_temporary(replies)
+        with fails(Problem.SECURITY):
+            await (await users.jms("stranger")).send(str(replies), "x")
+        for address in ("topic://secret", "requests,topic://secret"):
+            for properties in ({}, {"reply-to": "requests"}):
+                with fails(Problem.SECURITY, "reply-to"):
+                    await requester.send(
+                        "requests", "x", reply_to=parse_destination(address), properties=properties
+                    )
+
+    run(scenario)
+
+
+def test_a_quota_slows_only_its_own_subscriber(run):
+    async def scenario(users):
+        free = await users.jms("free", "admin default/t")
+        limited = await users.jms("limited", "consume default/t")
+        await users.quota(principal="limited", consume_bytes_per_s=100_000)
+        fast, slow = await free.subscribe("topic://t"), await limited.subscribe("topic://t")
+        await free.send("topic://t", *[bytes(50_000)] * 20)
+        await asyncio.sleep(2)
+        assert len(slow.received) < len(fast.received) == 20
+        await slow.take(20)
+
+    run(scenario)
