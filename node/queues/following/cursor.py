@@ -8,7 +8,13 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import zip_longest
 from typing import Any
 
-from node.consume.push.source import Disposition, PushReceiver, SourcedMessage
+from node.consume.push.source import (
+    NO_OPTIONS,
+    ConsumerOptions,
+    Disposition,
+    PushReceiver,
+    SourcedMessage,
+)
 from node.filters.jms_fields import selector_lookup
 from node.filters.selector import Selector
 from node.metadata.topics.model import Topic
@@ -46,7 +52,9 @@ class TopicCursor:
         self._next = 0  # the place in the first batch
         self._buffered_bytes = 0
 
-    async def attach(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
         self._receiver = receiver
         self._readers.join(self, self._positions)
 
