@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from typing import NamedTuple
 
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects.model import QUEUE_KIND
@@ -29,6 +31,10 @@ _PATTERN_KEYS = ("/durable.3A", "/Consumer.2E")
 
 def is_pattern(name: str) -> bool:
     return ("*" in name or ">" in name) and not {"*", ">"}.isdisjoint(name.split("."))
+
+
+def literal_start(pattern: str) -> str:
+    return pattern.partition("*")[0].partition(">")[0]
 
 
 def matches(pattern: str, name: str) -> bool:
@@ -78,6 +84,13 @@ def subscriber_of(queue: NamedQueue) -> Subscriber | None:
     return None
 
 
+class _Names(NamedTuple):
+    """Holds the sorted names that may be those of topics, and of queues."""
+
+    topics: list[str]
+    queues: list[str]
+
+
 class DestinationDirectory:
     """Takes names as clients give them. It raises RequestRefused for one that cannot be escaped."""
 
@@ -87,8 +100,9 @@ class DestinationDirectory:
         self._catalog = catalog
         self._queues = queues
         self._transient = transient
-        self._with_members: dict[str, list[str]] = {}  # the keys of subscribers, by namespace
-        self._with_members_at = -1
+        self._generation: tuple[int, ...] = ()
+        self._names: dict[str, _Names] = {}  # by namespace
+        self._subscribers: dict[str, list[Subscriber]] | None = None  # likewise
 
     @property
     def generation(self) -> tuple[int, ...]:
@@ -124,19 +138,14 @@ class DestinationDirectory:
 
     def topics(self, namespace: str, pattern: str) -> Iterator[tuple[str, Topic]]:
         """Yields the matching topics with their names."""
-        for topic in self._catalog.topics_in(namespace):
-            name = (unescape(topic.name.partition("/")[2]) or "").removesuffix(TOPIC_SUFFIX)
-            if name and matches(pattern, name) and self.topic(namespace, name) is topic:
+        for name in _matching(self._names_in(namespace).topics, pattern):
+            if (topic := self.topic(namespace, name)) is not None:
                 yield name, topic
 
     def queues(self, namespace: str, pattern: str) -> Iterator[NamedQueue]:
         """Yields the matching queues, without those that serve another destination."""
-        for key in self._queues.keys_in(namespace):
-            name = unescape(key.partition("/")[2]) or ""
-            is_internal = name.startswith(DURABLE_PREFIX) or name.endswith(DIRECT_SUFFIX)
-            if is_internal or not matches(pattern, name) or is_pattern(name):
-                continue
-            if (queue := self._queues.get(key)) is not None:
+        for name in _matching(self._names_in(namespace).queues, pattern):
+            if (queue := self.queue(namespace, name)) is not None:
                 yield queue
 
     def exclusive_names(self, namespace: str) -> list[str]:
@@ -153,25 +162,61 @@ class DestinationDirectory:
 
     def lacking_member(self, namespace: str, topic: str) -> Iterator[tuple[NamedQueue, Subscriber]]:
         """Yields the subscribers that cover a topic and have no open queue on it yet."""
-        if self._with_members_at != self._catalog.subscription_changes:
-            self._find_subscribers()
-        for key in self._with_members.get(namespace, ()):
-            queue = self._queues.get(key)
-            if queue is not None and (one := subscriber_of(queue)) and one.covers(topic):
+        for subscriber in self._subscribers_in(namespace):
+            if subscriber.covers(topic):
                 with suppress(RequestRefused):  # The member's name may be too long.
-                    member = self.queue(namespace, one.prefix + topic)
-                    if member is None or member.is_opening:
-                        yield queue, one
+                    member = self.queue(namespace, subscriber.prefix + topic)
+                    queue = self.queue(namespace, subscriber.name)
+                    if queue is not None and (member is None or member.is_opening):
+                        yield queue, subscriber
 
-    def _find_subscribers(self) -> None:
-        self._with_members, self._with_members_at = {}, self._catalog.subscription_changes
-        for row in self._catalog.objects_of(QUEUE_KIND):
-            is_candidate = any(prefix in row.name for prefix in _PATTERN_KEYS)
-            queue = self._queues.get(row.name) if is_candidate else None
-            if queue is not None and queue.owns_topic and ATTRIBUTE in queue.attributes:
-                self._with_members.setdefault(namespace_of(row.name), []).append(row.name)
+    def _forget_outdated(self) -> None:
+        if self._generation != self.generation:
+            self._generation, self._names, self._subscribers = self.generation, {}, None
+
+    def _names_in(self, namespace: str) -> _Names:
+        """All consumers with a pattern look at these after each change, so they are shared."""
+        self._forget_outdated()
+        if (names := self._names.get(namespace)) is None:
+            topics = (_name_of(topic.name) for topic in self._catalog.topics_in(namespace))
+            queues = map(_name_of, self._queues.keys_in(namespace))
+            names = self._names[namespace] = _Names(
+                sorted({name.removesuffix(TOPIC_SUFFIX) for name in topics} - {""}),
+                sorted(name for name in queues if name and not _is_internal(name)),
+            )
+        return names
+
+    def _subscribers_in(self, namespace: str) -> list[Subscriber]:
+        """Returns those that have members."""
+        self._forget_outdated()
+        if self._subscribers is None:
+            self._subscribers = {}
+            for row in self._catalog.objects_of(QUEUE_KIND):
+                is_candidate = _PATTERN_KEYS[0] in row.name or _PATTERN_KEYS[1] in row.name
+                queue = self._queues.get(row.name) if is_candidate else None
+                if queue is not None and queue.owns_topic and (one := subscriber_of(queue)):
+                    self._subscribers.setdefault(namespace_of(row.name), []).append(one)
+        return self._subscribers.get(namespace, [])
 
     def _belongs_to_queue(self, topic: Topic) -> bool:
         if settings_of(topic).retention_keeps_backlog:
             return False
         return any(queue.owns_topic for queue in self._queues.of_topic(topic.name))
+
+
+def _matching(names: list[str], pattern: str) -> Iterator[str]:
+    """Looks only at the sorted names that begin like the pattern."""
+    start = literal_start(pattern).removesuffix(".")
+    for place in range(bisect_left(names, start), len(names)):
+        if not names[place].startswith(start):
+            return
+        if matches(pattern, names[place]):
+            yield names[place]
+
+
+def _name_of(key: str) -> str:
+    return unescape(key.partition("/")[2]) or ""
+
+
+def _is_internal(name: str) -> bool:
+    return name.startswith(DURABLE_PREFIX) or name.endswith(DIRECT_SUFFIX) or is_pattern(name)

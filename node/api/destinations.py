@@ -21,6 +21,7 @@ from node.api.destination_directory import (
     DestinationDirectory,
     Subscriber,
     is_pattern,
+    literal_start,
     subscriber_of,
 )
 from node.api.following import FollowingApi
@@ -51,6 +52,7 @@ from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import Earliest, StartPosition
 from quorumq.v1.queues_pb2 import DeleteQueueRequest, QueueConfig
+from quorumq.v1.records_pb2 import Record
 
 __all__ = ["DestinationApi", "ExclusiveQueue", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
 
@@ -59,7 +61,8 @@ T = TypeVar("T")
 # A subscriber that is not durable may fall this far behind.
 TOPIC_RETENTION_MS = 3_600_000
 _ATTEMPTS_MAX = 5  # if other callers create or delete the destination meanwhile
-_STORAGE = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_count=20_000)
+# A client repeats a send as soon as it has noticed that its node is gone.
+_STORAGE = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_ms=600_000)
 # As in ActiveMQ, messages that are not persistent are dropped instead of being dead-lettered.
 _DEAD_LETTER_SELECTOR = (
     f"JMSDeliveryMode = 'PERSISTENT' OR JMSDestination = 'queue://{DEAD_LETTER_QUEUE}'"
@@ -114,7 +117,7 @@ class DestinationApi:
         self._delete_topic = admission.change(
             "DeleteTopic", self._delete_unused_topic, AccessRule(Action.DELETE, "name")
         )
-        self._topics = admin.topics
+        self._admin = admin
         self._named = NamedQueueApi(queues, admission)
         self._watchers: dict[Callable[[], None], None] = {}
         self._is_change_due = False
@@ -153,6 +156,16 @@ class DestinationApi:
             refused = missing_right(context, needed)
             self._admission.record_denial("BrowseRecords", context, refused)
             raise refused
+
+    async def held_record(
+        self, topic: str, place: tuple[int, int], context: RequestContext
+    ) -> Record:
+        """Reads a record again that a queue has delivered to the caller."""
+        request = pb.GetRecordRequest(
+            topic=topic, partition=place[0], offset=place[1], max_message_bytes=2 * BYTES_LIMIT
+        )
+        with AS_REFUSALS:
+            return (await self._admin.partitions.get_record(request, context)).record
 
     # --- sending ---------------------------------------------------------------------------------
 
@@ -303,6 +316,7 @@ class DestinationApi:
             if authorizer and not authorizer.is_user_of(context.principal, context.namespace):
                 who = context.principal.name
                 raise denied(f"{who} has no right in the namespace {context.namespace}")
+            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
             config = QueueConfig(priority_max=PRIORITY_MAX)
             for _ in range(_ATTEMPTS_MAX):
                 if (
@@ -407,7 +421,7 @@ class DestinationApi:
         topic = self._catalog.topic_by_id(request.topic_id)
         if topic is not None and self._catalog.subscriptions_of(topic.number):
             raise RequestRefused("OPERATION_CONFLICT", f"topic {topic.name} has subscriptions")
-        return await self._topics.delete_topic(request, context)
+        return await self._admin.topics.delete_topic(request, context)
 
     async def _add_member(
         self, queue: NamedQueue, subscriber: Subscriber, name: str, context: RequestContext
@@ -430,7 +444,7 @@ class DestinationApi:
         needed = []
         for name in subscriber.topics:
             if is_pattern(name):
-                resource = f"{context.namespace}/{_literal_start(name)}*"
+                resource = f"{context.namespace}/{literal_start(name)}*"
             else:
                 resource = self.directory.topic_resource(context.namespace, name)
             subscription = None if subscriber.has_members else escape(subscriber.name)
@@ -440,11 +454,6 @@ class DestinationApi:
 
 def _key(name: str, context: RequestContext) -> str:
     return f"{context.namespace}/{escape(name)}"
-
-
-def _literal_start(pattern: str) -> str:
-    ends = [place for place in map(pattern.find, "*>") if place >= 0]
-    return pattern[: min(ends)]
 
 
 def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfig:

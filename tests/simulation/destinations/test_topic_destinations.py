@@ -90,7 +90,7 @@ async def test_a_pattern_gets_the_first_message_of_a_new_topic(cluster):
     jms = cluster.jms(2)
     await jms.send("topic://a.old", "too early")
     consumer = await cluster.jms(1).subscribe("topic://a.>")
-    await jms.send("topic://a.new,topic://a.old,topic://b,a.queue", "x")
+    await jms.send("topic://a.new,topic://a.old,topic://b,queue://a.queue", "x")
     taken = await consumer.take(2)
     assert sorted(str(one.message.destination) for one in taken) == [
         "topic://a.new",

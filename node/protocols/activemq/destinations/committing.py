@@ -64,7 +64,7 @@ async def _commit_atomically(
                 if first:
                     await asyncio.sleep(0)
                 part, request = taken[first : first + _ENLISTED_AT_ONCE], None
-                if disposition is Disposition.ACKNOWLEDGE or not feed.keeps_records:
+                if disposition is Disposition.ACKNOWLEDGE or not feed.drops_rejected:
                     receipts = [delivered.receipt for _, delivered in part]
                     request = enlisted.enter_context(feed.source.enlist(receipts, disposition))
                 if request is not None:

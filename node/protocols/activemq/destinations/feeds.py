@@ -17,7 +17,7 @@ from quorumq.v1.records_pb2 import Record
 
 
 class Delivered(NamedTuple):
-    """Remembers an unacknowledged message. It has its record only if the feed `keeps_records`."""
+    """Remembers an unacknowledged message. It has its record only if no topic stores that."""
 
     feed: Feed
     receipt: Any
@@ -87,8 +87,7 @@ class FeedOrigin(NamedTuple):
 class Feed:
     """Implements `PushReceiver`, and outlives its consumption while messages are unsettled.
 
-    A queue that would drop rejected messages has a feed that `keeps_records`, so that they can be
-    copied to ActiveMQ.DLQ instead.
+    If its queue `drops_rejected` messages, they have to be copied to ActiveMQ.DLQ instead.
     """
 
     source: FeedSource
@@ -107,7 +106,7 @@ class Feed:
         self.priority = priority
         self.is_auto_ack = is_auto_ack
         self.room = sink.room
-        self.keeps_records = False
+        self.drops_rejected = False
         self.checks_expiry = False  # A queue in memory knows only times to live.
         self.held = 0  # the messages that it has delivered and that are not settled yet
         # This returns whether a message may arrive soon, if the source's count cannot tell.
@@ -143,7 +142,7 @@ class Feed:
             self._skip(receipt)
             return
         self.held += not self.is_auto_ack
-        kept = record if self.keeps_records else None
+        kept = record if self.drops_rejected and not self.origin.topic else None
         self._sink.accept(message, Delivered(self, receipt, message.message_id, kept), count - 1)
 
     def cancelled(self, why: RequestRefused) -> None:

@@ -15,7 +15,12 @@ from node.protocols.activemq.destinations.browsing import browse, browse_request
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts
-from node.protocols.activemq.destinations.records import JOB_ID, generated_id, message_of
+from node.protocols.activemq.destinations.records import (
+    JOB_ID,
+    REPORT_TYPE,
+    generated_id,
+    message_of,
+)
 from node.protocols.activemq.destinations.scheduling import integer_property
 from quorumq.v1 import admin_pb2, schedules_pb2
 from quorumq.v1.queues_pb2 import ListQueuesRequest
@@ -62,7 +67,7 @@ def _report(job: _Job, reply_to: Destination, message_id: str) -> Message:
         destination=reply_to,
         original_destination=job.destination,
         message_id=message_id,
-        type="Advisory",
+        type=REPORT_TYPE,
         is_persistent=False,
         expires_at_ms=0,
     )

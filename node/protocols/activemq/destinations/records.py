@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from node.api.destination_directory import DURABLE_PREFIX
 from node.api.exchange_publishing import EXCHANGE_HEADER
-from node.api.records import DEATHS_HEADER, WireProtocol, deaths_of
+from node.api.records import DEATHS_HEADER, NUMBER_MAX, WireProtocol, deaths_of
 from node.api.schedules import DUE_HEADER, ID_HEADER, NUMBER_HEADER
 from node.filters.java_values import PropertyValue
 from node.filters.jms_fields import JmsFields, read_fields, write_fields
@@ -24,6 +24,7 @@ JOB_ID = "scheduledJobId"
 DELAY, PERIOD = "AMQ_SCHEDULED_DELAY", "AMQ_SCHEDULED_PERIOD"
 REPEAT, CRON = "AMQ_SCHEDULED_REPEAT", "AMQ_SCHEDULED_CRON"
 FAILURE_CAUSE = "dlqDeliveryFailureCause"
+REPORT_TYPE = "Advisory"  # of the messages that describe a job to a browsing client
 
 _BODY_TYPES = {kind.value: kind for kind in BodyType}
 _PLAIN = {kind: bytes([kind]) for kind in BodyType}
@@ -143,7 +144,7 @@ def _finish_properties(
         if isinstance(value, bytes):
             properties[name] = Nested(value)
     properties.pop(EXCHANGE_HEADER, None)
-    if is_due and JOB_ID in properties:
+    if is_due and JOB_ID in properties and message.type != REPORT_TYPE:
         _describe_occurrence(message, record)
     if DEATHS_HEADER in properties:
         _describe_death(message, record, details)
@@ -155,9 +156,9 @@ def _describe_occurrence(message: Message, record: Record) -> None:
     for name in (DELAY, PERIOD, REPEAT, CRON):
         properties.pop(name, None)
     job, number, due_ms = (properties.pop(n, None) for n in (ID_HEADER, NUMBER_HEADER, DUE_HEADER))
-    if is_recurring and isinstance(number, int):
+    if is_recurring and isinstance(number, int) and number > 0:
         message.message_id = generated_id(str(job), 0, number)
-    if record.ttl_ms and isinstance(due_ms, int):
+    if record.ttl_ms and isinstance(due_ms, int) and 0 < due_ms <= NUMBER_MAX:
         message.timestamp_ms, message.expires_at_ms = due_ms, due_ms + record.ttl_ms
 
 

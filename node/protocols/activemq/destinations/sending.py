@@ -92,13 +92,13 @@ class Sender:
         """Raises RequestRefused."""
         await self._parts.patiently(partial(self._parts.api.schedules.create_schedule, request))
 
-    async def store_dead_letters(self, records: list[Record]) -> None:
+    async def store_dead_letter(self, record: Record) -> None:
         """Needs no right, like the dead-lettering of a queue. Raises RequestRefused."""
         api, namespace = self._parts.api.destinations, self._parts.namespace
         await self._parts.patiently(api.open_dead_letter_queue)
         if (target := api.queue_target(namespace, DEAD_LETTER_QUEUE)) is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{DEAD_LETTER_QUEUE} was deleted")
-        messages = [RoutedMessage(target.route, record.SerializeToString()) for record in records]
+        messages = [RoutedMessage(target.route, record.SerializeToString())]
         for refused in await (await self.publisher()).store(messages):
             if refused is not None:
                 raise refused

@@ -48,13 +48,13 @@ class _Round:
 
 
 class Settlements:
-    """Settles in the background. `store_dead_letters` adds records to ActiveMQ.DLQ."""
+    """Settles in the background. `store_dead_letter` adds a record to ActiveMQ.DLQ."""
 
     def __init__(
-        self, parts: ClientParts, store_dead_letters: Callable[[list[Record]], Awaitable[None]]
+        self, parts: ClientParts, store_dead_letter: Callable[[Record], Awaitable[None]]
     ) -> None:
         self._parts = parts
-        self._store_dead_letters = store_dead_letters
+        self._store_dead_letter = store_dead_letter
         self._round: _Round | None = None
         self._flushes = Progress()
 
@@ -68,7 +68,7 @@ class Settlements:
         for feed, deliveries in by_feed.items():
             feed.held -= len(deliveries)
             current = self.touch(feed.source)
-            if disposition is Disposition.REJECT and feed.keeps_records:
+            if disposition is Disposition.REJECT and feed.drops_rejected:
                 work = self._copy_and_acknowledge(feed, deliveries, cause, current)
                 current.add(self._parts.start(work, "dead letters"))
                 continue
@@ -123,7 +123,9 @@ class Settlements:
         """A failure between the two steps leaves the messages in both queues."""
         receipts = [delivered.receipt for delivered in deliveries]
         try:
-            await self._store_dead_letters([_dead_letter(one, cause) for one in deliveries])
+            for one in deliveries:
+                record = await self._record_of(one) if one.record is None else one.record
+                await self._store_dead_letter(_dead_letter(one, record, cause))
         except (RequestRefused, DestinationError) as error:
             text = f"a message could not be dead-lettered: {error}"
             current.failure = DestinationError(Problem.ACKNOWLEDGEMENT_LOST, text)
@@ -131,6 +133,11 @@ class Settlements:
         else:
             feed.source.settle(receipts, Disposition.ACKNOWLEDGE, on_lost=current.note_loss)
             await self._flush_sources({feed.source: None}, current)
+
+    async def _record_of(self, delivered: Delivered) -> Record:
+        feed, read = delivered.feed, self._parts.api.destinations.held_record
+        place = feed.source.place_of(delivered.receipt)
+        return await self._parts.patiently(partial(read, feed.origin.topic, place))
 
 
 async def _flush(source: FeedSource, _context: object) -> None:
@@ -141,10 +148,9 @@ def fitted_cause(cause: str) -> str:
     return cause.encode(errors="replace")[:CAUSE_BYTES_MAX].decode(errors="ignore")
 
 
-def _dead_letter(delivered: Delivered, cause: str) -> Record:
-    assert delivered.record is not None, "the feed keeps records"
+def _dead_letter(delivered: Delivered, record: Record, cause: str) -> Record:
     destination = delivered.feed.origin.destination
-    message = message_of(delivered.record, destination)
+    message = message_of(record, destination)
     message.properties[FAILURE_CAUSE] = cause or "rejected"
     if message.expires_at_ms:
         message.properties["originalExpiration"] = message.expires_at_ms

@@ -195,7 +195,7 @@ class Subscribing:
         if isinstance(storage, NamedQueue):
             if storage.is_opening:
                 await self._api.find_queue(storage.name, context)
-            feed.keeps_records = not dead_letters(storage) and storage.name != DEAD_LETTER_QUEUE
+            feed.drops_rejected = not dead_letters(storage) and storage.name != DEAD_LETTER_QUEUE
             feed.may_have_more = partial(self._may_have_more, storage, feed)
             consumption = await self._parts.api.consuming.consume(
                 self._api.handle(storage),
@@ -220,7 +220,7 @@ class Subscribing:
             subscribers[queue] = self._selector
             self._subscription.on_stop.append(partial(subscribers.pop, queue))
         feed = self._feed(FeedOrigin(queue.storage_id, member, True, queue=str(member)))
-        feed.checks_expiry, feed.keeps_records = True, not member.is_topic
+        feed.checks_expiry, feed.drops_rejected = True, not member.is_topic
         consumption = await self._parts.api.consuming.consume(
             queue,
             feed,

@@ -111,7 +111,7 @@ class Subscription:
         taken = self._take(tag, cumulative, first)
         for one in taken:
             disposition = (
-                Disposition.ACKNOWLEDGE if one[1].feed.keeps_records else Disposition.REJECT
+                Disposition.ACKNOWLEDGE if one[1].feed.drops_rejected else Disposition.REJECT
             )
             self._settle([one], disposition, "Message Expired")
         self.resume()
