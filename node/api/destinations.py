@@ -43,7 +43,7 @@ from node.queues.spec import QueueSpec
 from node.queues.transient.directory import reply_target
 from node.queues.transient.owner import QueueLocked, QueueOwner
 from node.queues.transient.queue import ExclusiveQueue
-from node.records.ingest import BYTES_LIMIT, PRIORITY_MAX
+from node.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX
 from node.routing.router import Route, RoutedQueue
 from node.routing.service import RoutingCore
 from node.rpc.call import Deadline
@@ -76,6 +76,7 @@ class SendTarget(NamedTuple):
     resource: str  # as ACL entries name it; empty for a reply address of AMQP
     is_replicated: bool
     takes_dedup_ids: bool
+    takes_priorities: bool = True
 
 
 def dead_letters(queue: NamedQueue) -> bool:
@@ -317,7 +318,7 @@ class DestinationApi:
                 who = context.principal.name
                 raise denied(f"{who} has no right in the namespace {context.namespace}")
             await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
-            config = QueueConfig(priority_max=PRIORITY_MAX)
+            config = QueueConfig(priority_max=PRIORITY_MAX, message_groups=True)
             for _ in range(_ATTEMPTS_MAX):
                 if (
                     queue := await self._queues.hold(key, name, config, owner, context)
@@ -363,8 +364,14 @@ class DestinationApi:
 
     def _topic_target(self, namespace: str, topic: Topic) -> SendTarget:
         route = self._route(namespace, RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id))
-        takes_ids = settings_of(topic).machine.dedup_window_count > 0
-        return SendTarget(route, topic.name, is_replicated=True, takes_dedup_ids=takes_ids)
+        settings = settings_of(topic)
+        return SendTarget(
+            route,
+            topic.name,
+            is_replicated=True,
+            takes_dedup_ids=settings.machine.dedup_window_count > 0,
+            takes_priorities=bool(settings.limits.features & FEATURES["priority"]),
+        )
 
     def _lacks_dead_letter_queue(self, namespace: str, queue: NamedQueue) -> bool:
         is_ours = queue.subscription_config.policy.dead_letter_routing_key == DEAD_LETTER_QUEUE

@@ -288,8 +288,8 @@ async def test_a_destination_in_use_is_not_deleted(cluster):
 
 
 @simulated()
-async def test_a_topic_without_dedup_ids_takes_repeatable_sends(cluster):
-    config = admin.TopicConfig(dedup_window_count=0, partitions=3)
+async def test_a_topic_without_dedup_ids_and_priorities_takes_messages(cluster):
+    config = admin.TopicConfig(dedup_window_count=0, feature_level=1, partitions=3)
     await cluster.api().admin.create_topic(
         admin.CreateTopicRequest(name="q", config=config), RequestContext()
     )

@@ -195,6 +195,8 @@ def _encoded(
         if isinstance(record, CreateScheduleRequest):
             schedules.append(record)
             continue
+        if not copy.target.takes_priorities:  # Every message has one, even if its sender set none.
+            record.priority = 0
         if has_id := bool(dedup_id) and copy.target.takes_dedup_ids:
             # Two members may be stored in one topic, if another protocol has created it.
             record.dedup_id = short_id(f"{dedup_id}/{copy[0]}") if len(copies) > 1 else dedup_id
