@@ -91,36 +91,36 @@ class RoundRunner:
             step.end = pb.TRANSACTION_END_COMMIT
             records = step.records.add(topic=schedule.topic, topic_id=schedule.row.topic_id)
             records.batch.CopyFrom(RecordBatch.FromString(batch))
+        caller = Caller(schedule_session(schedule.row), PRINCIPAL)
         try:
-            is_committed = await self._transact(schedule, step)
+            response = await self._transactions.steps.transact(caller, step, (), Deadline(_STEP_S))
         except RequestRefused as refused:
-            if refused.reason != "TRANSACTION_ABORTED":
-                raise
-            progress = self._blocked(stored.progress, _cause_of(refused.error))
-            # A single occurrence may fit where the batch did not.
-            progress.transaction, progress.batch_count = step.number + 1, 1
-            return progress
+            return await self._after_failure(caller, stored.progress, refused)
+        is_committed = response.state in rows.COMMITS
         timeline = advanced if is_committed else unchanged
         if is_committed:
             timeline.progress.ClearField("blocked")
             timeline.progress.blocked_at_ms = 0
         return self._plan_next(schedule, timeline, has_published=is_committed)
 
-    async def _transact(self, schedule: Schedule, step: pb.TransactRequest) -> bool:
-        """Returns whether the transaction has committed."""
-        caller = Caller(schedule_session(schedule.row), PRINCIPAL)
-        try:
-            response = await self._transactions.steps.transact(caller, step, (), Deadline(_STEP_S))
-        except RequestRefused as refused:
-            if refused.reason != "OUTCOME_UNKNOWN" or refused.error.retriable:
-                raise
-            # After a forced recovery, the catalog can be several transactions behind.
+    async def _after_failure(
+        self, caller: Caller, before: ScheduleProgress, refused: RequestRefused
+    ) -> ScheduleProgress:
+        """Keeps the transaction's number, unless that transaction is known to have ended."""
+        if refused.reason == "TRANSACTION_ABORTED":
+            progress = self._blocked(before, _cause_of(refused.error))
+            # A single occurrence may fit where the batch did not.
+            progress.transaction, progress.batch_count = before.transaction + 1, 1
+            return progress
+        progress = self._blocked(before, refused.error)
+        if refused.reason == "OUTCOME_UNKNOWN" and not refused.error.retriable:
             inspector = self._transactions.inspector
-            found = await inspector.one(caller.key, "", lambda _: True, Deadline(_STEP_S))
-            if any(commit.number > step.number for commit in found.row.commits):
-                return True
-            raise
-        return response.state in rows.COMMITS
+            row = (await inspector.one(caller.key, "", lambda _: True, Deadline(_STEP_S))).row
+            if any(commit.number > before.transaction for commit in row.commits):
+                # A forced recovery has set the catalog back. Nothing says which occurrences the
+                # later transactions have stored, so they are repeated rather than lost.
+                progress.transaction = row.transaction.client.number + 1
+        return progress
 
     def _plan_next(
         self, schedule: Schedule, timeline: Timeline, *, has_published: bool

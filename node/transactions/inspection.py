@@ -184,7 +184,7 @@ def _matching(
         is_unfinished = latest.state in rows.UNFINISHED
         if (
             row.key > query.after_key
-            and (is_unfinished or (query.includes_idle and is_named))
+            and (is_unfinished or (query.includes_idle and (is_named or query.key)))
             and query.producer_id in (0, latest.producer_id)
             and query.number in (0, latest.number)
             and name.startswith(query.id_prefix)
