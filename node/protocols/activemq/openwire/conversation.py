@@ -9,7 +9,7 @@ from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.addresses import required_destination
 from node.protocols.activemq.openwire.consuming import Consuming
-from node.protocols.activemq.openwire.errors import illegal_state, unsupported
+from node.protocols.activemq.openwire.errors import illegal_state
 from node.protocols.activemq.openwire.link import Asked, Link, Peer
 from node.protocols.activemq.openwire.producing import Producing
 from node.protocols.activemq.openwire.transactions import Transactions
@@ -89,10 +89,9 @@ class Conversation:
                 await self.client.create_temporary(destination)
             else:
                 await self.client.prepare_producer(destination)
-        elif destination.is_temporary:
-            await self.client.delete_temporary(destination)
         else:
-            raise unsupported("deleting a queue or a topic through JMS")
+            await self.consuming.catch_up()
+            await self.client.delete_destination(destination)
 
     async def _unsubscribe(self, command: c.RemoveSubscriptionInfo) -> None:
         await self._claim_client_id()

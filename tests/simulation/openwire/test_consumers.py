@@ -1,0 +1,173 @@
+"""Checks the prefetch window, pulls, browsers, and every type of acknowledgement."""
+
+import asyncio
+
+import pytest
+
+from node.protocols.activemq.openwire import commands as c
+from tests.simulation.openwire.client import Thrown, properties_of, text_of
+from tests.simulation.openwire.harness import simulate
+
+QUEUE, TOPIC, DLQ = c.WireQueue("orders"), c.WireTopic("news"), c.WireQueue("ActiveMQ.DLQ")
+
+
+def texts(dispatches):
+    return "".join(map(text_of, dispatches))
+
+
+async def left_in(client, destination):
+    """Returns the redelivery count of each message."""
+    consumer = await client.consume(destination)
+    got = await consumer.rest()
+    consumer.close()
+    return {text_of(one): one.redeliveries for one in got}
+
+
+def test_acknowledgements_settle_their_range_and_widen_the_window():
+    async def scenario(cluster):
+        client = await cluster.connect()
+        await client.send(QUEUE, *"abcdefghijk")
+        consumer = await client.consume(QUEUE, 4)
+        assert texts(got := await consumer.rest()) == "abcd"
+        consumer.ack(got[:2], c.AckType.DELIVERED)
+        consumer.ack(got[:2], c.AckType.REDELIVERED)
+        got += await consumer.rest()
+        assert texts(got) == "abcdef"
+        consumer.ack(got[1:4])
+        await client.call(consumer.ack_command([got[5]], c.AckType.INDIVIDUAL, first=None))
+        got += await consumer.rest()
+        assert texts(got) == "abcdefghi"
+        consumer.ack([got[6]], c.AckType.UNMATCHED)
+        with pytest.raises(Thrown, match="IllegalStateException: unmatched"):
+            await client.call(consumer.ack_command(got[1:4]))
+        consumer.close(last_delivered=got[7])
+        assert await left_in(client, QUEUE) == {"a": 1, "e": 1, "h": 1, "i": 0, "j": 0, "k": 0}
+        assert client.errors == []
+
+    simulate(scenario)
+
+
+def test_a_range_in_another_order_settles_no_message_that_it_may_not_include():
+    async def scenario(cluster):
+        client = await cluster.connect()
+        await client.send(QUEUE, *"abcd")
+        consumer = await client.consume(QUEUE)
+        a, _, _, d = await consumer.take(4)
+        consumer.ack([a, d])
+        consumer.close()
+        assert await left_in(client, QUEUE) == {"b": 0, "c": 0}
+
+    simulate(scenario)
+
+
+def test_poisoned_and_expired_messages_leave_their_queue():
+    async def scenario(cluster):
+        client = await cluster.connect()
+        await client.send(QUEUE, *"abcd")
+        consumer = await client.consume(QUEUE)
+        got = await consumer.take(4)
+        cause = c.Throwable("java.lang.Throwable", "too many redeliveries")
+        consumer.ack(got[:2], c.AckType.POISON, poison_cause=cause)
+        dead = await (await client.consume(DLQ)).take(2)
+        assert sorted(texts(dead)) == ["a", "b"]
+        assert dead[0].message.original_destination == QUEUE
+        assert "too many redeliveries" in properties_of(dead[0])["dlqDeliveryFailureCause"]
+        consumer.ack(got[2:3], c.AckType.EXPIRED)
+        consumer.close()
+        assert await left_in(client, QUEUE) == {"d": 0}
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("ending", ["session", "connection", "socket"])
+def test_messages_count_as_redelivered_if_the_application_may_have_seen_them(ending):
+    async def scenario(cluster):
+        client = await cluster.connect()
+        await client.send(QUEUE, *"ab")
+        first, _ = await (await client.consume(QUEUE, session=7)).take(2)
+        tag = first.message.message_id.broker_sequence
+        if ending == "session":
+            await client.call(c.RemoveInfo(c.SessionId(client.id.value, 7), tag))
+        elif ending == "connection":
+            await client.close(tag)
+        else:
+            client.disconnect()
+        other = await cluster.connect()
+        await asyncio.sleep(1.0)
+        assert await left_in(other, QUEUE) == {"a": 1, "b": int(ending == "socket")}
+
+    simulate(scenario)
+
+
+def test_a_consumer_without_prefetch_gets_one_message_for_each_pull():
+    async def scenario(cluster):
+        client, loop = await cluster.connect(), asyncio.get_running_loop()
+        consumer = await client.consume(QUEUE, 0)
+        assert (await consumer.pull(-1)).message is None
+        began = loop.time()
+        assert (await consumer.pull(3_000)).message is None
+        assert 3.0 <= loop.time() - began < 4.0
+        waiting = asyncio.ensure_future(consumer.pull(0))
+        await asyncio.sleep(10.0)
+        await client.send(QUEUE, *"abcde")
+        assert texts([await waiting, await consumer.pull(-1), await consumer.pull(1)]) == "abc"
+        assert await consumer.rest() == []
+        assert await left_in(client, QUEUE) == {"d": 0, "e": 0}
+        client.tell(c.ConsumerControl(QUEUE, consumer=consumer.info.consumer, prefetch=10))
+        assert texts(await consumer.rest()) == "de"
+
+    simulate(scenario)
+
+
+def test_a_browser_ends_with_an_empty_dispatch_and_takes_nothing():
+    async def scenario(cluster):
+        client = await cluster.connect()
+        for number, text in enumerate("abcd"):
+            await client.send(QUEUE, text, properties={"n": number})
+        browser = await client.consume(QUEUE, 2, is_browser=True, selector="n <> 1")
+        assert texts(got := await browser.rest()) == "ac"
+        transaction, _ = client.begin()
+        browser.ack(got, transaction=transaction)
+        last, end = await browser.rest()
+        assert (text_of(last), end.message) == ("d", None)
+        await client.commit(transaction)
+        assert await left_in(client, QUEUE) == dict.fromkeys("abcd", 0)
+
+    simulate(scenario)
+
+
+def test_selectors_exclusive_consumers_and_no_local_reach_the_model():
+    async def scenario(cluster):
+        client, other = await cluster.connect(), await cluster.connect()
+        with pytest.raises(Thrown, match=r"jakarta\.jms\.InvalidSelectorException"):
+            await client.consume(QUEUE, selector="a = = 1")
+        exclusive = await client.consume(c.WireQueue("orders?x=y"), is_exclusive=True)
+        standby = await other.consume(QUEUE, is_exclusive=True)
+        remote = await client.consume(TOPIC, no_local=True)
+        red = await client.consume(TOPIC, selector="color = 'red'")
+        await client.send(QUEUE, *"abcd")
+        await client.send(TOPIC, "e", properties={"color": "red"})
+        await other.send(TOPIC, "f")
+        got = [texts(await one.rest()) for one in (exclusive, standby, remote, red)]
+        assert got == ["abcd", "", "f", "e"]
+
+    simulate(scenario)
+
+
+def test_a_durable_subscription_belongs_to_its_client_id():
+    async def scenario(cluster):
+        client = await cluster.connect(client_id="app")
+        with pytest.raises(Thrown, match="InvalidClientIDException"):
+            await cluster.connect(client_id="app")
+        await client.consume(TOPIC, subscription_name="s")
+        await client.close()
+        client = await cluster.connect(client_id="app")
+        await client.send(TOPIC, "a")
+        consumer = await client.consume(TOPIC, subscription_name="s")
+        assert texts(await consumer.rest()) == "a"
+        consumer.close()
+        await client.call(unsubscribe := c.RemoveSubscriptionInfo(client.id, "s", "app"))
+        with pytest.raises(Thrown, match="InvalidDestinationException"):
+            await client.call(unsubscribe)
+
+    simulate(scenario)
