@@ -89,7 +89,7 @@ def test_a_bad_message_is_refused_and_its_connection_continues():
         ({"content": b"\0\0\0\x01\xff"}, "MessageFormatException.*UTF-8"),
         ({"properties": b"\0\0\0\x01\0\x01a\x63"}, "MessageFormatException.*unknown type"),
         ({"kind": c.BlobMessage}, "does not support blob"),
-        ({"kind": c.BytesMessage, "content": bytes(2 << 20)}, "MessageFormatException"),
+        ({"kind": c.BytesMessage, "content": bytes(16 << 20)}, "MessageFormatException"),
         ({"content": bytes(MESSAGE_FRAME_BYTES_MAX)}, "MessageFormatException: the message has"),
         ({"transaction": c.XaTransactionId(1, b"g", b"b")}, "does not support XA"),
     ]
