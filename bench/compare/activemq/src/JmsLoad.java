@@ -139,7 +139,9 @@ public final class JmsLoad {
     var connections = new ArrayList<ActiveMQConnection>();
     for (int i = 0; i < consumers; i++) {
       connections.add(connect());
-      session(connections.get(i)).createConsumer(queue).setMessageListener(m -> missing.countDown());
+      session(connections.get(i))
+          .createConsumer(queue)
+          .setMessageListener(m -> missing.countDown());
     }
     var outcome = fill(messages);
     if (!missing.await(PATIENCE_MS, TimeUnit.MILLISECONDS)) {

@@ -20,13 +20,14 @@ final class Connections {
   @Scenario
   static void keepAlivesHoldAnIdleConnection(Fixture f) throws Exception {
     var factory = f.factory(1);
-    var options = "?wireFormat.maxInactivityDuration=3000";
-    factory.setBrokerURL(f.url(1) + options + "&wireFormat.maxInactivityDurationInitalDelay=1");
+    // The initial delay also limits the handshake.
+    var options = "?wireFormat.maxInactivityDurationInitalDelay=4000";
+    factory.setBrokerURL(f.url(1) + options + "&wireFormat.maxInactivityDuration=3000");
     var connection = f.open(factory);
     connection.start();
     var session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
     var consumer = session.createConsumer(f.queue());
-    f.send(f.queue(), f.message("late", ScheduledMessage.AMQ_SCHEDULED_DELAY, 7_000L));
+    f.send(f.queue(), f.message("late", ScheduledMessage.AMQ_SCHEDULED_DELAY, 11_000L));
     Expect.receives(consumer, "late");
   }
 }

@@ -5,7 +5,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import org.apache.activemq.ActiveMQSession;
+import org.apache.activemq.ActiveMQMessageConsumer;
 import org.apache.activemq.command.ConsumerId;
 import org.apache.activemq.command.ConsumerInfo;
 
@@ -57,9 +57,10 @@ final class Dispatch {
   @Scenario
   static void aBadSelectorIsRefused(Fixture f) throws Exception {
     var connection = f.connect(1);
-    var session = (ActiveMQSession) connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
+    var session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
+    var taken = ((ActiveMQMessageConsumer) session.createConsumer(f.topic())).getConsumerId();
     // The client checks selectors itself, so only a command that is built here reaches the broker.
-    var info = new ConsumerInfo(new ConsumerId(session.getSessionId(), 1_000));
+    var info = new ConsumerInfo(new ConsumerId(taken.getParentId(), taken.getValue() + 1_000));
     info.setDestination(f.queue());
     info.setSelector("color = = 'red'");
     Expect.refused(InvalidSelectorException.class, () -> connection.syncSendPacket(info));

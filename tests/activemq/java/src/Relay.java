@@ -23,7 +23,8 @@ public final class Relay {
       for (var name : List.of(arguments).subList(3, arguments.length)) {
         var bytes = f.sending().createBytesMessage();
         bytes.writeBytes(new byte[] {0, -1});
-        f.send(new ActiveMQQueue(name), f.message("größe 😀", "JMSXGroupID", "k", "count", 7), bytes);
+        f.send(
+            new ActiveMQQueue(name), f.message("größe 😀", "JMSXGroupID", "k", "count", 7), bytes);
       }
     }
   }

@@ -3,6 +3,7 @@ import jakarta.jms.JMSException;
 import jakarta.jms.Queue;
 import jakarta.jms.Session;
 import java.util.List;
+import org.apache.activemq.DestinationDoesNotExistException;
 
 /** Covers request and reply through temporary destinations. */
 final class Replies {
@@ -14,7 +15,8 @@ final class Replies {
     var requests = serving.createConsumer(f.queue());
     var session = f.sending();
     for (int round = 0; round < 4; round++) {
-      var replyTo = round % 2 == 0 ? session.createTemporaryQueue() : session.createTemporaryTopic();
+      var replyTo =
+          round % 2 == 0 ? session.createTemporaryQueue() : session.createTemporaryTopic();
       var replies = session.createConsumer(replyTo);
       var request = f.message("ping");
       request.setJMSReplyTo(replyTo);
@@ -63,8 +65,8 @@ final class Replies {
     try {
       Fixture.send(session, queue, "a");
       return true;
-    } catch (InvalidDestinationException gone) {
-      return false;
+    } catch (InvalidDestinationException | DestinationDoesNotExistException gone) {
+      return false; // The second is the broker's answer if the advisory is still on its way.
     }
   }
 }

@@ -1,4 +1,3 @@
-
 /** Covers wildcards and composite destinations. */
 final class Routing {
   private Routing() {}

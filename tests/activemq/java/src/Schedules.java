@@ -9,6 +9,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import org.apache.activemq.ScheduledMessage;
+import org.apache.activemq.command.ActiveMQMessage;
 import org.apache.activemq.command.ActiveMQTopic;
 
 /** Covers delayed and recurring delivery, and the scheduler's management topic. */
@@ -79,7 +80,8 @@ final class Schedules {
 
   @Scenario
   static void aBadCronExpressionIsRefused(Fixture f) throws Exception {
-    var message = f.message("never", CRON, "every day");
+    var message = (ActiveMQMessage) f.message("never");
+    message.setProperty(CRON, "every day"); // The JMS setters would check it in the client.
     Expect.refused(JMSException.class, () -> f.send(f.queue(), message));
     f.expectRemaining(f.queue());
   }
