@@ -61,9 +61,10 @@ final class Transactions {
   @Scenario
   static void aTransactionMayExceedThePrefetch(Fixture f) throws Exception {
     var session = f.session(1, Session.SESSION_TRANSACTED);
+    var consumer = session.createConsumer(f.queue());
     Fixture.send(session, f.queue(), Fixture.numbers(1_200));
     session.commit();
-    Expect.receives(session.createConsumer(f.queue()), Fixture.numbers(1_200));
+    Expect.receives(consumer, Fixture.numbers(1_200));
     session.commit();
     Fixture.disconnect(session);
     f.expectRemaining(f.queue());
