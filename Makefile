@@ -22,7 +22,7 @@ GENERATOR := clients/python/hatch_build.py
   stress test-install test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
-  soak demo cluster wheels lock clean
+  test-activemq test-activemq-parity soak demo cluster wheels lock clean
 
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-19s %s\n", $$1, $$2 }' Makefile
@@ -101,7 +101,7 @@ test-in-process: setup
 test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
 	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress lint-programs test-install test-compatibility \
 	  test-operations test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity \
-	  test-clients test-languages test-benchmarks fuzz jepsen
+	  test-activemq test-activemq-parity test-clients test-languages test-benchmarks fuzz jepsen
 
 # These tests mostly wait.
 stress-real test-compatibility: CLUSTERS = 4
@@ -154,7 +154,7 @@ adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript
 lint-programs: adapters ## Lint the console, those libraries and the suites' client programs, and build the latter
 	$(MAKE) --no-print-directory -C node/console lint
 	$(call in_libraries,lint)
-	for suite in sqs kafka amqp redis; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
+	for suite in sqs kafka amqp redis activemq; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
 
 test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs their toolchains)
 	$(call in_libraries,test)
@@ -199,6 +199,16 @@ test-redis: setup ## Test Redis Streams with real clients (needs Node.js, microm
 test-redis-parity: setup ## Compare the replies to random command sequences with those of Redis (needs micromamba)
 	$(PY) -m pytest -q tests/redis/parity
 
+test-activemq: CLUSTERS = 2
+test-activemq: setup ## Test OpenWire and STOMP with real clients and Spring (needs Java, Maven and Node.js)
+	$(MAKE) --no-print-directory -C tests/activemq programs
+	$(PYTEST_REAL_NODES) --ignore tests/activemq/parity tests/activemq
+
+# ActiveMQ is installed from Maven Central.
+test-activemq-parity: setup ## Compare JMS and STOMP scenarios and random selectors with ActiveMQ (needs Java and Maven)
+	$(MAKE) --no-print-directory -C tests/activemq programs
+	$(PY) -m pytest -q tests/activemq/parity
+
 soak: setup ## Check resource use over an accelerated week of traffic
 	$(PY) -m bench soak
 
@@ -232,4 +242,5 @@ clean: ## Remove .venv, generated code and caches
 	$(MAKE) --no-print-directory -C tests/kafka clean
 	$(MAKE) --no-print-directory -C tests/amqp clean
 	$(MAKE) --no-print-directory -C tests/redis clean
+	$(MAKE) --no-print-directory -C tests/activemq clean
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -8,11 +8,13 @@ from tests.fuzz import (
     batches,
     filters,
     kafka,
+    openwire,
     peer_frames,
     peer_messages,
     proxies,
     receipts,
     redis,
+    selector,
     sqs,
 )
 from tests.fuzz.target import FuzzTarget
@@ -42,4 +44,8 @@ TARGETS: dict[str, FuzzTarget] = {
     "amqp-connection": amqp.CONNECTION,
     "redis-parser": redis.PARSER,
     "redis-connection": redis.CONNECTION,
+    "selector": selector.SELECTOR,
+    "jms-record": selector.RECORD,
+    "openwire-frame": openwire.FRAME,
+    "openwire-connection": openwire.CONNECTION,
 }

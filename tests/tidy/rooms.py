@@ -60,6 +60,7 @@ TOPICS_PURE = tuple(
 # The layers of node/ above the replicas, from the top. Each imports only itself and later ones.
 LAYERS = (
     "node.api",
+    "node.schedules",
     "node.auth",
     "node.backup.service",
     "node.transactions",
@@ -75,6 +76,7 @@ LAYERS = (
     "node.consume.queue.session",
     "node.consume.queue.leader",
     "node.consume.queue.scheduling",
+    "node.consume.queue.targeting",
     "node.entries",
     "node.growth",
     "node.read",
@@ -88,6 +90,7 @@ CONSUME_SHARED = (
     "node.consume.consumer_stream",
     "node.consume.passing_time",
     "node.consume.queue.receipts",
+    "node.consume.selectors",
 )
 
 # All that node/ may know of cluster/: the doorway, the seams, the catalog's rows and commands.
@@ -250,6 +253,7 @@ ROOMS = (
     Room("tls", ("node.tls",), ("node.tls", "node.config", *TLS), ("cryptography",)),
     *map(_layer, LAYERS),
     Room("oidc", ("node.auth.oidc",), ("node.auth", "node.rpc"), ("jwt",)),
+    Room("cron", ("node.schedules.cron",), ("node.schedules", "node.rpc"), ("cronsim",)),
     Room("auth options", ("node.auth.options",), ("node.config", "node.startup")),
     # Adapters reach the services through the API only.
     Room(
@@ -297,6 +301,7 @@ ROOMS = (
     _protocol("kafka", "aiokafka", "cramjam", "google_crc32c", "kafka", "zstandard"),
     _protocol("amqp"),
     _protocol("redis"),
+    _protocol("activemq", "wsproto", also=("node.filters",)),
     # The importer checks definitions by the broker's own rules before it calls the client library.
     Room(
         "rabbitmq import",
