@@ -196,6 +196,18 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} dead letters of {{ $labels.topic }} can not be stored: the dead-letter topic of subscription {{ $labels.subscription }} is missing or full, or a queue behind its dead-letter exchange is unavailable."
+      - alert: QuorumqScheduleOverdue
+        expr: max by (job) (quorumq_schedule_overdue_seconds) > 60
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "An occurrence of a schedule is {{ $value | humanizeDuration }} late. `quorumq schedule list` shows what blocks it."
+      - alert: QuorumqScheduleBlocked
+        expr: max by (job) (quorumq_schedules_blocked) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} schedules cannot store their next occurrence. `quorumq schedule list --blocked` says why."
       - alert: QuorumqDamagedFrames
         expr: increase(quorumq_damaged_frames_total[1h]) > 0
         labels: {severity: ticket}

@@ -80,6 +80,8 @@ CASES = {
     ),
     "QuorumqForeignNode": gauge("quorumq_peer_foreign", 1, 1, 0, labels={**JOB, "peer_id": "3"}),
     "QuorumqFragileTopics": gauge("quorumq_fragile_topics", 60, 2, 0, "2", JOB),
+    "QuorumqScheduleOverdue": gauge("quorumq_schedule_overdue_seconds", 5, 90, 30, "1m 30s", JOB),
+    "QuorumqScheduleBlocked": gauge("quorumq_schedules_blocked", 5, 2, 0, "2", JOB),
     "QuorumqNoTargets": AlertCase(6, [("up", NODE, "1 stale", "0x200")], {}),
     "QuorumqNotReady": AlertCase(
         1,

@@ -100,6 +100,7 @@ class LiveConnection:
                 held_messages=None if queue is None else stream.held,
                 priority=request.consumer.priority,
                 session_id=request.consumer.session_id,
+                selector=request.consumer.selector,
             )
         for group, member_id in done.groups.items():
             yield ConsumerState(
