@@ -15,10 +15,11 @@ from jepsen.suite import INVALID, VALID
 from jepsen.variants import Variant
 from jepsen.variants.delivery import DELIVERY
 from jepsen.variants.replication import REPLICATION
+from jepsen.variants.stomp import STOMP
 from jepsen.variants.transactions import TRANSACTIONS
 from jepsen.verdict import read_verdict
 
-VARIANTS = {variant.name: variant for variant in (*REPLICATION, *DELIVERY, *TRANSACTIONS)}
+VARIANTS = {variant.name: variant for variant in (*REPLICATION, *DELIVERY, *TRANSACTIONS, *STOMP)}
 RUNS_MAX = 3
 _HEAD = (
     "| variant | injected bug | options | anomalies | runs | seconds |\n|---|---|---|---|---|---|"
