@@ -24,6 +24,7 @@ _FATAL = (
     Problem.ROLLED_BACK,
     Problem.UNAVAILABLE,
 )
+_SETTLING = ("ACK", "NACK", "UNSUBSCRIBE", "DISCONNECT")
 _STORING = ("SEND", "COMMIT")
 
 Failure = StompError | DestinationError
@@ -78,6 +79,8 @@ class Answers:
         self._settlements = self._durable_settlements = 0
         self._flushing: asyncio.Task[None] | None = None
         self._has_ended = False
+        # The receipt of DISCONNECT is left to the connection, which first closes its session.
+        self.last_receipt: str | None = None
         self.is_watched = False  # The connection is advanced once nothing waits.
 
     def __len__(self) -> int:
@@ -85,7 +88,7 @@ class Answers:
 
     def expect(self, command: str, receipt: str | None) -> Answer:
         answer = Answer(self, command, receipt)
-        if command in ("ACK", "NACK"):
+        if command in _SETTLING:
             self._settlements += 1
         if receipt is not None:
             answer.settlements = self._settlements
@@ -110,7 +113,9 @@ class Answers:
             if answer.error is not None:
                 connection.send_error(answer.error, answer.receipt, is_fatal=answer.is_fatal)
                 continue
-            if answer.receipt is not None:
+            if answer.command == "DISCONNECT":
+                self.last_receipt = answer.receipt
+            elif answer.receipt is not None:
                 connection.send_frame("RECEIPT", {"receipt-id": answer.receipt})
             if answer.then is not None:
                 asyncio.get_running_loop().call_soon(answer.then)

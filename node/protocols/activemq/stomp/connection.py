@@ -224,7 +224,7 @@ class StompConnection(ClientConnection):
         )
 
     def _reserve(self) -> bool:
-        """Asks for room if the incomplete frame is large, and returns whether it has just done so."""
+        """Asks for room for a large incomplete frame, and returns whether it has just done so."""
         frames = self._frames
         if self._reserved_bytes or not frames.has_partial_body:
             return False
@@ -387,6 +387,8 @@ class StompConnection(ClientConnection):
             await self._session.close()
         self._session_closed.set()
         self.login.end()
+        if (receipt := self._answers.last_receipt) is not None:
+            self.send_frame("RECEIPT", {"receipt-id": receipt})
         self._give_up_in(_GOODBYE_S)
         # Closing a socket with unread input resets it, which can destroy the ERROR frame.
         received_bytes = -1

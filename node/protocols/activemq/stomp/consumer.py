@@ -6,6 +6,7 @@ import asyncio
 from typing import Protocol
 
 from node.api.connections import ClientActivity, client_text
+from node.filters.selector import SelectorError, compile_selector
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import Message
@@ -54,11 +55,10 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
     prefetch = TOPIC_PREFETCH if destination.is_topic else QUEUE_PREFETCH
     if is_browser or durable:
         prefetch = BROWSER_PREFETCH if is_browser else DURABLE_PREFETCH
-    selector = frame.headers.get("selector", "").strip()
     return SubscribeOptions(
         destination=destination,
         name=client_text(frame.headers.get("id", "")),
-        selector=selector and _CONVERTING + selector,
+        selector=_selector(frame.headers.get("selector", "")),
         # STOMP cannot pull, so a window of 0 would never deliver anything.
         prefetch=max(frame.number("activemq.prefetchSize", prefetch, bits=32), 1),
         is_auto_ack=frame.headers.get("ack") not in ("client", "client-individual"),
@@ -68,6 +68,17 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
         durable_name=durable,
         is_browser=is_browser,
     )
+
+
+def _selector(text: str) -> str:
+    if not text.strip():
+        return ""
+    try:
+        compile_selector(_CONVERTING + text)
+    except SelectorError as error:
+        position, problem = max(error.position - len(_CONVERTING), 1), str(error).partition(": ")[2]
+        raise StompError(f"the selector is invalid at character {position}: {problem}") from None
+    return _CONVERTING + text
 
 
 class Consumer:

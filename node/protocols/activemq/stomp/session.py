@@ -46,7 +46,6 @@ class Session:
         self._consumers: dict[int, Consumer] = {}
         self._transactions: dict[str, bool] = {}  # whether all of its frames have succeeded
         self._consumer_numbers, self._message_numbers = count(1), count(1)
-        self._is_closed = False
 
     @property
     def held_messages(self) -> int:
@@ -66,21 +65,11 @@ class Session:
             self._spoil(frame.headers.get("transaction"))
 
     async def close(self) -> None:
-        if not self._is_closed:
-            self._is_closed = True
-            self._close_consumers()
-            await self.client.close()
-
-    def _close_consumers(self) -> None:
         while self._consumers:
             self._consumers.popitem()[1].close()
+        await self.client.close()
 
-    async def _disconnect(self, _frame: Frame, answer: Answer) -> None:
-        """After the receipt, another connection can have the client id and the messages."""
-        if (flushed := self.client.flush()) is not None:
-            await flushed
-        await self.close()
-        answer.settlements = 0
+    def _disconnect(self, _frame: Frame, answer: Answer) -> None:
         answer.finish()
 
     # --- sending

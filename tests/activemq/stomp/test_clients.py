@@ -1,0 +1,83 @@
+"""Runs stomp.py and stompjs with default settings against three nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+
+import pika
+import pytest
+import stomp
+import websocket
+from stomp.exception import ConnectFailedException
+
+from node.local_cluster import LocalCluster
+from tests.activemq.stomp.peer import Peer, peers
+from tests.activemq.stomp.scenarios import SCENARIOS, work_queue
+from tests.activemq.stomp.stompjs import SCENARIO_COUNT, passed_scenarios
+
+
+@pytest.fixture
+def connect(cluster):
+    with peers([node.stomp_endpoint for node in cluster.nodes.values()]) as connect:
+        yield connect
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_stomp_py(scenario, connect, name) -> None:
+    scenario(connect, name)
+
+
+def test_stomp_py_over_websocket(cluster, name) -> None:
+    urls = [node.stomp_websocket_url for node in cluster.nodes.values()]
+    with peers([url.removeprefix("ws://") for url in urls]) as connect:
+        work_queue(lambda: connect(stomp.WSConnection), name)
+
+
+@pytest.mark.parametrize("url", ["stomp_url", "stomp_websocket_url"])
+def test_stompjs(cluster, url) -> None:
+    assert passed_scenarios(getattr(node, url) for node in cluster.nodes.values()) == SCENARIO_COUNT
+
+
+def test_messages_cross_to_and_from_amqp(cluster, connect, name) -> None:
+    peer = connect()
+    peer.subscribe(f"/queue/{name}.replies")
+    headers = {"reply-to": f"/queue/{name}.replies", "correlation-id": "7", "color": "red"}
+    peer.send(f"/queue/{name}", "ping", headers=headers)
+    with pika.BlockingConnection(pika.URLParameters(cluster.nodes[2].amqp_url)) as amqp:
+        channel = amqp.channel()
+        _, request, body = next(channel.consume(name, auto_ack=True, inactivity_timeout=30))
+        assert (body, request.headers["color"]) == (b"ping", "red")
+        reply = pika.BasicProperties(correlation_id=request.correlation_id, headers={"n": 5})
+        channel.basic_publish("", request.reply_to, b"po\0ng", reply)
+    (got,) = peer.take()
+    assert (got.body, got.headers["correlation-id"], got.headers["n"]) == ("po\0ng", "7", "5")
+
+
+async def test_tls_and_logins_apply_to_both_ports(name) -> None:
+    def check(cluster: LocalCluster) -> None:
+        node, ca_file = cluster.nodes[1], str(cluster.tls.ca_file)
+        host, _, port = node.stomp_endpoint.rpartition(":")
+        token = cluster.tls.root_token_file.read_text().strip()
+
+        def log_in(passcode: str) -> Peer:
+            connection = stomp.Connection([(host, int(port))])
+            connection.set_ssl([(host, int(port))], ca_certs=ca_file)
+            return Peer(connection, username=":token", passcode=passcode)
+
+        with pytest.raises(ConnectFailedException):
+            log_in("wrong")
+        peer = log_in(token)
+        peer.subscribe(f"/queue/{name}")
+        context = ssl.create_default_context(cafile=ca_file)
+        socket = websocket.create_connection(node.stomp_websocket_url, sslopt={"context": context})
+        socket.send(
+            f"CONNECT\nlogin::token\npasscode:{token}\n\n\0SEND\ndestination:{name}\n\nhi\0"
+        )
+        assert socket.recv().startswith("CONNECTED")
+        socket.close()
+        assert peer.bodies(1) == ["hi"]
+        peer.close()
+
+    async with LocalCluster(1, activemq=True, secure=True) as cluster:
+        await asyncio.to_thread(check, cluster)
