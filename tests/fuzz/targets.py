@@ -16,6 +16,7 @@ from tests.fuzz import (
     redis,
     selector,
     sqs,
+    stomp,
 )
 from tests.fuzz.target import FuzzTarget
 
@@ -48,4 +49,6 @@ TARGETS: dict[str, FuzzTarget] = {
     "jms-record": selector.RECORD,
     "openwire-frame": openwire.FRAME,
     "openwire-connection": openwire.CONNECTION,
+    "stomp-frames": stomp.FRAMES,
+    "stomp-connection": stomp.CONNECTION,
 }
