@@ -60,6 +60,13 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
     help="Queues deliver to the highest-priority consumers that have capacity.",
 )
 @click.option("--name", default="", help="Consumer name shown by `quorumq session list`.")
+@click.option(
+    "--selector",
+    default="",
+    metavar="CONDITION",
+    help="Receive only the records of a queue that match this SQL-92 condition on headers, such as"
+    " \"region = 'eu'\". The others stay for other consumers.",
+)
 @click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
 @click.pass_context
 def command(
@@ -74,6 +81,7 @@ def command(
     idle_s: float | None,
     priority: int,
     name: str,
+    selector: str,
     value_only: bool,
 ) -> None:
     """Consume records from a subscription until interrupted.
@@ -105,6 +113,7 @@ def command(
             window_records=window,
             priority=priority,
             name=name,
+            selector=selector,
             max_processing_ms=_PROCESSING_MS_MAX,
             max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings.timeout_s * 1000),
@@ -168,10 +177,29 @@ class Ending:
         )
         if not waiting or described.subscription.config.kind != pb.SUBSCRIPTION_KIND_QUEUE:
             return True
+        if self._consumer.selector:
+            unleased = [row.partition for row in described.partitions if not row.leased_records]
+            if not await self._has_selected_record(unleased):
+                return True
         self._stuck_s += self.idle_s or 0.0
         if self._stuck_s > _STUCK_S:
-            text = f"{waiting} records of {topic} wait for {subscription}, but none of them came"
+            count = "selected" if self._consumer.selector else waiting
+            text = f"{count} records of {topic} wait for {subscription}, but none of them came"
             raise failures.CommandFailed("TIMEOUT", text)
+        return False
+
+    async def _has_selected_record(self, partitions: list[int]) -> bool:
+        """The backlog also counts the records that are left for other consumers."""
+        consumer = self._consumer
+        for partition in partitions:
+            async for _ in self._client.admin.browse_records(
+                consumer.topic,
+                consumer.subscription,
+                partition=partition,
+                states=[pb.RECORD_STATE_WAITING],
+                selector=consumer.selector,
+            ):
+                return True
         return False
 
     async def settle(self) -> None:

@@ -20,6 +20,8 @@ _COLUMNS = (
     ("silent", "silent_ms"),
     ("timeout", "session_timeout_ms"),
 )
+# Each of these appears only if some session has a value for it.
+_OPTIONAL_COLUMNS = (("groups", "message_groups"), ("selector", "selector"))
 
 
 @click.group("session", cls=CommandGroup)
@@ -39,7 +41,8 @@ def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
     """
 
     rows = run(ctx, lambda client: client.admin.list_sessions(topic, subscription))
-    Output(settings_of(ctx).output).items([as_dict(row) for row in rows], _COLUMNS)
+    used = [one for one in _OPTIONAL_COLUMNS if any(getattr(row, one[1]) for row in rows)]
+    Output(settings_of(ctx).output).items([as_dict(row) for row in rows], (*_COLUMNS, *used))
     show_consumers_of(ctx, topic=topic, subscription=subscription)
 
 

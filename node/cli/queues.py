@@ -96,6 +96,14 @@ _with_settings = options(
         "--single-active-consumer", is_flag=True, help="Deliver only to the oldest consumer."
     ),
     click.option(
+        "--message-groups", is_flag=True, help="Deliver all messages of a key to the same consumer."
+    ),
+    click.option(
+        "--selector",
+        metavar="CONDITION",
+        help="Keep only messages that match this SQL-92 condition, and discard the others.",
+    ),
+    click.option(
         "--shows-delivery-count",
         is_flag=True,
         help="Send x-delivery-count to AMQP consumers even without --delivery-limit.",

@@ -91,6 +91,12 @@ def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only:
 @click.option("--key", help="Show only records with this key.")
 @click.option("--header", metavar="NAME[=VALUE]", help="Show only records with this header.")
 @click.option(
+    "--selector",
+    default="",
+    metavar="CONDITION",
+    help="Show only records that match this SQL-92 condition on headers.",
+)
+@click.option(
     "--count",
     type=click.IntRange(1),
     default=100,
@@ -108,6 +114,7 @@ def browse(
     start: Start,
     key: str | None,
     header: str | None,
+    selector: str,
     count: int,
 ) -> None:
     """List a queue's unsettled records without consuming them.
@@ -129,6 +136,7 @@ def browse(
             states=[_STATES[state] for state in states],
             key=None if key is None else key.encode(),
             header=(name, value.encode() if equals else None) if header else None,
+            selector=selector,
         ):
             found.append(record)
             if len(found) == count:

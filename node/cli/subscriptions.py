@@ -79,6 +79,11 @@ _with_settings = options(
         "--filter",
         help='Deliver only records that match this expression, such as headers.type == "order".',
     ),
+    click.option(
+        "--selector",
+        metavar="CONDITION",
+        help="Deliver only records that match this SQL-92 condition, and discard the others.",
+    ),
     config_option(pb.SubscriptionConfig),
 )
 only_partitions = click.option(
@@ -113,6 +118,12 @@ def command() -> None:
     metavar="START",
     help="Start position: earliest, latest, an offset, an ISO 8601 time, or a relative time"
     " such as -1h.",
+)
+@click.option(
+    "--message-groups",
+    is_flag=True,
+    default=None,
+    help="Deliver all records of a key to the same consumer. Cannot be changed later.",
 )
 @_with_settings
 @click.pass_context

@@ -255,3 +255,21 @@ async def test_who_waits_for_an_operation_is_told_of_an_outage(
     assert (process.returncode, json.loads(out)["state"]) == (failures.OK, "SUCCEEDED")
     again = await quorumq(three_nodes, *consume, "--value")
     assert sorted(map(int, again.out.split())) == list(range(40))
+
+
+async def test_a_selector_leaves_other_records_and_does_not_wait_for_them(
+    cluster: LocalCluster, topic: str
+) -> None:
+    kept = ("--message-groups", "--selector", "JMSXGroupID <> 'c'")
+    await make_queue(cluster, topic, *kept, lines=b"a=1\nb=2\nc=3\nb=4\n")
+    selector = ("--selector", "JMSXGroupID = 'b'")
+    browsed = await quorumq(cluster, "-o", "json", "record", "browse", topic, "q", *selector)
+    assert [row["offset"] for row in browsed.json] == [1, 3]
+
+    consume = ("consume", topic, "q", "--value", "--idle", "0.5")
+    selected = await quorumq(cluster, *consume, *selector)
+    assert (selected.code, selected.out) == (failures.OK, "2\n4\n")
+    assert (await quorumq(cluster, *consume)).out == "1\n"
+    refused = await quorumq(cluster, *consume, "--selector", "a != 1")
+    assert refused.code != failures.OK
+    assert "at character 3" in refused.err

@@ -128,6 +128,15 @@ async def test_a_job_is_retried_released_extended_and_dead_lettered(cluster, htt
     assert (headers["code"], headers["quorumq-dead-letter-reason"]) == (7, "broken")
 
 
+async def test_a_pull_with_a_selector_leaves_the_other_records(http, topic):
+    pull = await http.create_queue(topic)
+    records = [{"value": str(n), "headers": {"n": n}} for n in range(3)]
+    await http.call(f"topics/{topic}/records", records=records)
+    for selector, values in (("n = 1", ["1"]), ("", ["0", "2"])):
+        pulled = await http.call(pull, wait_ms=20_000, max_records=3, selector=selector)
+        assert [record["value"] for record in pulled["records"]] == values
+
+
 async def test_a_client_that_leaves_strands_no_record(cluster, http, topic):
     node, pull = cluster.nodes[1], await http.create_queue(topic)
     body = b'{"wait_ms": 60000, "lease_ms": 3600000}'

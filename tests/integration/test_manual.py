@@ -95,6 +95,7 @@ async def test_readme_example(cluster: LocalCluster, tmp_path: Path) -> None:
     [
         "guides/producing",
         "guides/queues",
+        "guides/selectors",
         "guides/streams",
         pytest.param("guides/transactions", marks=pytest.mark.longer),
         "clients/python",

@@ -15,6 +15,8 @@ def test_what_it_would_ignore_is_refused() -> None:
             for settings in (
                 {"filter": "has(headers.type)"},
                 {"tenant_header": "tenant"},
+                {"selector": "a = 1"},
+                {"message_groups": True},
                 {"single_active_consumer": True},
                 {"leased_records_max": 5},
             ):
@@ -22,5 +24,10 @@ def test_what_it_would_ignore_is_refused() -> None:
                     await client.admin.create_subscription("jobs", "q", kind="queue", **settings)
             with pytest.raises(errors.FeatureNotEnabled):
                 await client.admin.get_cluster()
+            await client.admin.create_subscription("jobs", "q", kind="queue")
+            with pytest.raises(errors.FeatureNotEnabled, match="selector"):
+                await client.consumer("jobs", "q", selector="a = 1").start()
+            with pytest.raises(errors.FeatureNotEnabled, match="selector"):
+                await client.pull("jobs", "q", selector="a = 1")
 
     in_memory(scenario)

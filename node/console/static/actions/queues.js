@@ -62,9 +62,17 @@ export const QUEUE_FIELDS = [
     placeholder: "Never",
     advanced: true,
   },
+  {
+    name: "selector",
+    label: "Selector",
+    placeholder: "All messages",
+    help: "An SQL-92 condition, such as region = 'eu'. Other messages are discarded.",
+    advanced: true,
+  },
   DURABLE,
   switchField("auto_delete", "Auto-delete", "It is deleted when its last consumer has gone."),
   switchField("single_active_consumer", "Single active consumer", "The others stand by."),
+  switchField("message_groups", "Message groups", "The messages of a key stay with one consumer."),
 ];
 
 export function createQueue() {

@@ -74,6 +74,20 @@ const QUEUE_FIELDS = [
     advanced: true,
   },
   {
+    name: "selector",
+    label: "Selector",
+    placeholder: "All records",
+    help: "An SQL-92 condition, such as region = 'eu'. Other records are discarded.",
+    advanced: true,
+  },
+  {
+    name: "message_groups",
+    label: "Message groups",
+    type: "switch",
+    help: "The records of a key stay with one consumer. It cannot be changed later.",
+    advanced: true,
+  },
+  {
     name: "tenant_header",
     label: "Tenant header",
     placeholder: "None",
@@ -187,7 +201,8 @@ export function createSubscription(topic) {
 
 /** @param {Api.SubscriptionInfo} subscription */
 export function editSubscription({ topic, name, subscription_id, config }) {
-  const fields = SUBSCRIPTION_FIELDS.filter((it) => !["kind", "ordered_by_key"].includes(it.name))
+  const fixed = ["kind", "ordered_by_key", "message_groups"];
+  const fields = SUBSCRIPTION_FIELDS.filter((it) => !fixed.includes(it.name))
     .filter((it) => it.applies?.(config) ?? true)
     .map((it) => ({ ...it, applies: undefined }));
   openForm({

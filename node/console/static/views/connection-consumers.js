@@ -94,6 +94,7 @@ const NAME = {
       it.channel && `Channel ${it.channel}`,
       it.is_exclusive && "Exclusive",
       it.priority && `Priority ${it.priority}`,
+      it.selector && `Selector ${it.selector}`,
     ]),
 };
 /** @type {Column[]} */

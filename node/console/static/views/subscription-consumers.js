@@ -16,6 +16,13 @@ import { html } from "../lib/ui.js";
 import { ConsumerTable } from "./connection-consumers.js";
 
 const LISTED_PARTITIONS_MAX = 8;
+/** @type {import("../components/table.js").Column<Api.SessionInfo>} */
+const SELECTOR = {
+  label: "Selector",
+  cell: (it) => html`<span class="wrapped">${it.selector || NONE}</span>`,
+};
+/** @type {import("../components/table.js").Column<Api.SessionInfo>} */
+const GROUPS = numeric("Groups", (it) => it.message_groups);
 
 /** @param {{subscription: Api.SubscriptionInfo}} props */
 export function Consumers({ subscription }) {
@@ -72,6 +79,8 @@ function Sessions({ subscription: { topic, name, subscription_id, config } }) {
             cell: (it) => html`<span class="wrapped">${it.consumer_name || NONE}</span>`,
             sort: (it) => it.consumer_name,
           },
+          ...(page.sessions.some((it) => it.selector) ? [SELECTOR] : []),
+          ...(config.message_groups ? [GROUPS] : []),
           { label: "Session", cell: (it) => code(it.session_id) },
           {
             label: "Connected to",
