@@ -603,6 +603,8 @@ const (
 	WaitReason_WAIT_REASON_IN_TRANSACTION                WaitReason = 13
 	WaitReason_WAIT_REASON_BEHIND_TRANSACTION            WaitReason = 14
 	WaitReason_WAIT_REASON_PREPARED                      WaitReason = 15
+	WaitReason_WAIT_REASON_NOT_SELECTED                  WaitReason = 16
+	WaitReason_WAIT_REASON_GROUP_BUSY                    WaitReason = 17
 )
 
 // Enum value maps for WaitReason.
@@ -624,6 +626,8 @@ var (
 		13: "WAIT_REASON_IN_TRANSACTION",
 		14: "WAIT_REASON_BEHIND_TRANSACTION",
 		15: "WAIT_REASON_PREPARED",
+		16: "WAIT_REASON_NOT_SELECTED",
+		17: "WAIT_REASON_GROUP_BUSY",
 	}
 	WaitReason_value = map[string]int32{
 		"WAIT_REASON_UNSPECIFIED":                   0,
@@ -642,6 +646,8 @@ var (
 		"WAIT_REASON_IN_TRANSACTION":                13,
 		"WAIT_REASON_BEHIND_TRANSACTION":            14,
 		"WAIT_REASON_PREPARED":                      15,
+		"WAIT_REASON_NOT_SELECTED":                  16,
+		"WAIT_REASON_GROUP_BUSY":                    17,
 	}
 )
 
@@ -673,24 +679,25 @@ func (WaitReason) EnumDescriptor() ([]byte, []int) {
 }
 
 type TopicConfig struct {
-	state                protoimpl.MessageState `protogen:"open.v1"`
-	Partitions           *uint32                `protobuf:"varint,1,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
-	ReplicationFactor    *uint32                `protobuf:"varint,2,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
-	RetentionBytes       *uint64                `protobuf:"varint,3,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
-	RetentionMs          *int64                 `protobuf:"varint,4,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
-	RecordBytesMax       *uint32                `protobuf:"varint,5,opt,name=record_bytes_max,json=recordBytesMax,proto3,oneof" json:"record_bytes_max,omitempty"`
-	BatchBytesMax        *uint32                `protobuf:"varint,6,opt,name=batch_bytes_max,json=batchBytesMax,proto3,oneof" json:"batch_bytes_max,omitempty"`
-	DedupWindowCount     *uint32                `protobuf:"varint,7,opt,name=dedup_window_count,json=dedupWindowCount,proto3,oneof" json:"dedup_window_count,omitempty"`
-	DedupOverflow        *DedupOverflow         `protobuf:"varint,8,opt,name=dedup_overflow,json=dedupOverflow,proto3,enum=quorumq.v1.DedupOverflow,oneof" json:"dedup_overflow,omitempty"`
-	DedupWindowMs        *int64                 `protobuf:"varint,9,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
-	ProducerExpiryMs     *int64                 `protobuf:"varint,10,opt,name=producer_expiry_ms,json=producerExpiryMs,proto3,oneof" json:"producer_expiry_ms,omitempty"`
-	FeatureLevel         *uint32                `protobuf:"varint,11,opt,name=feature_level,json=featureLevel,proto3,oneof" json:"feature_level,omitempty"`
-	RetentionConsumed    *bool                  `protobuf:"varint,12,opt,name=retention_consumed,json=retentionConsumed,proto3,oneof" json:"retention_consumed,omitempty"`
-	Compaction           *bool                  `protobuf:"varint,13,opt,name=compaction,proto3,oneof" json:"compaction,omitempty"`
-	CompactionLagMs      *int64                 `protobuf:"varint,14,opt,name=compaction_lag_ms,json=compactionLagMs,proto3,oneof" json:"compaction_lag_ms,omitempty"`
-	TombstoneRetentionMs *int64                 `protobuf:"varint,15,opt,name=tombstone_retention_ms,json=tombstoneRetentionMs,proto3,oneof" json:"tombstone_retention_ms,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	state                 protoimpl.MessageState `protogen:"open.v1"`
+	Partitions            *uint32                `protobuf:"varint,1,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
+	ReplicationFactor     *uint32                `protobuf:"varint,2,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
+	RetentionBytes        *uint64                `protobuf:"varint,3,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
+	RetentionMs           *int64                 `protobuf:"varint,4,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
+	RecordBytesMax        *uint32                `protobuf:"varint,5,opt,name=record_bytes_max,json=recordBytesMax,proto3,oneof" json:"record_bytes_max,omitempty"`
+	BatchBytesMax         *uint32                `protobuf:"varint,6,opt,name=batch_bytes_max,json=batchBytesMax,proto3,oneof" json:"batch_bytes_max,omitempty"`
+	DedupWindowCount      *uint32                `protobuf:"varint,7,opt,name=dedup_window_count,json=dedupWindowCount,proto3,oneof" json:"dedup_window_count,omitempty"`
+	DedupOverflow         *DedupOverflow         `protobuf:"varint,8,opt,name=dedup_overflow,json=dedupOverflow,proto3,enum=quorumq.v1.DedupOverflow,oneof" json:"dedup_overflow,omitempty"`
+	DedupWindowMs         *int64                 `protobuf:"varint,9,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
+	ProducerExpiryMs      *int64                 `protobuf:"varint,10,opt,name=producer_expiry_ms,json=producerExpiryMs,proto3,oneof" json:"producer_expiry_ms,omitempty"`
+	FeatureLevel          *uint32                `protobuf:"varint,11,opt,name=feature_level,json=featureLevel,proto3,oneof" json:"feature_level,omitempty"`
+	RetentionConsumed     *bool                  `protobuf:"varint,12,opt,name=retention_consumed,json=retentionConsumed,proto3,oneof" json:"retention_consumed,omitempty"`
+	Compaction            *bool                  `protobuf:"varint,13,opt,name=compaction,proto3,oneof" json:"compaction,omitempty"`
+	CompactionLagMs       *int64                 `protobuf:"varint,14,opt,name=compaction_lag_ms,json=compactionLagMs,proto3,oneof" json:"compaction_lag_ms,omitempty"`
+	TombstoneRetentionMs  *int64                 `protobuf:"varint,15,opt,name=tombstone_retention_ms,json=tombstoneRetentionMs,proto3,oneof" json:"tombstone_retention_ms,omitempty"`
+	RetentionKeepsBacklog *bool                  `protobuf:"varint,16,opt,name=retention_keeps_backlog,json=retentionKeepsBacklog,proto3,oneof" json:"retention_keeps_backlog,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *TopicConfig) Reset() {
@@ -826,6 +833,13 @@ func (x *TopicConfig) GetTombstoneRetentionMs() int64 {
 		return *x.TombstoneRetentionMs
 	}
 	return 0
+}
+
+func (x *TopicConfig) GetRetentionKeepsBacklog() bool {
+	if x != nil && x.RetentionKeepsBacklog != nil {
+		return *x.RetentionKeepsBacklog
+	}
+	return false
 }
 
 type TopicInfo struct {
@@ -1866,6 +1880,8 @@ type SubscriptionConfig struct {
 	LeaseTotalMsMax      *int64                 `protobuf:"varint,18,opt,name=lease_total_ms_max,json=leaseTotalMsMax,proto3,oneof" json:"lease_total_ms_max,omitempty"`
 	Declared             *QueueConfig           `protobuf:"bytes,19,opt,name=declared,proto3,oneof" json:"declared,omitempty"`
 	Policy               *QueueConfig           `protobuf:"bytes,20,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
+	MessageGroups        *bool                  `protobuf:"varint,21,opt,name=message_groups,json=messageGroups,proto3,oneof" json:"message_groups,omitempty"`
+	Selector             *string                `protobuf:"bytes,22,opt,name=selector,proto3,oneof" json:"selector,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -2038,6 +2054,20 @@ func (x *SubscriptionConfig) GetPolicy() *QueueConfig {
 		return x.Policy
 	}
 	return nil
+}
+
+func (x *SubscriptionConfig) GetMessageGroups() bool {
+	if x != nil && x.MessageGroups != nil {
+		return *x.MessageGroups
+	}
+	return false
+}
+
+func (x *SubscriptionConfig) GetSelector() string {
+	if x != nil && x.Selector != nil {
+		return *x.Selector
+	}
+	return ""
 }
 
 type SubscriptionInfo struct {
@@ -5049,6 +5079,8 @@ type SessionInfo struct {
 	LeasedRecords    uint64                 `protobuf:"varint,5,opt,name=leased_records,json=leasedRecords,proto3" json:"leased_records,omitempty"`
 	SilentMs         int64                  `protobuf:"varint,6,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"`
 	SessionTimeoutMs int64                  `protobuf:"varint,7,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
+	Selector         string                 `protobuf:"bytes,8,opt,name=selector,proto3" json:"selector,omitempty"`
+	MessageGroups    uint64                 `protobuf:"varint,9,opt,name=message_groups,json=messageGroups,proto3" json:"message_groups,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -5128,6 +5160,20 @@ func (x *SessionInfo) GetSilentMs() int64 {
 func (x *SessionInfo) GetSessionTimeoutMs() int64 {
 	if x != nil {
 		return x.SessionTimeoutMs
+	}
+	return 0
+}
+
+func (x *SessionInfo) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
+}
+
+func (x *SessionInfo) GetMessageGroups() uint64 {
+	if x != nil {
+		return x.MessageGroups
 	}
 	return 0
 }
@@ -5601,6 +5647,7 @@ type BrowseRecordsRequest struct {
 	PageSize       uint32                 `protobuf:"varint,9,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken      string                 `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	Start          *StartPosition         `protobuf:"bytes,11,opt,name=start,proto3,oneof" json:"start,omitempty"`
+	Selector       string                 `protobuf:"bytes,12,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -5710,6 +5757,13 @@ func (x *BrowseRecordsRequest) GetStart() *StartPosition {
 		return x.Start
 	}
 	return nil
+}
+
+func (x *BrowseRecordsRequest) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
 }
 
 type BrowsedRecord struct {
@@ -10383,7 +10437,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xa3\b\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xfc\b\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -10405,7 +10459,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"compaction\x18\r \x01(\bH\fR\n" +
 	"compaction\x88\x01\x01\x12/\n" +
 	"\x11compaction_lag_ms\x18\x0e \x01(\x03H\rR\x0fcompactionLagMs\x88\x01\x01\x129\n" +
-	"\x16tombstone_retention_ms\x18\x0f \x01(\x03H\x0eR\x14tombstoneRetentionMs\x88\x01\x01B\r\n" +
+	"\x16tombstone_retention_ms\x18\x0f \x01(\x03H\x0eR\x14tombstoneRetentionMs\x88\x01\x01\x12;\n" +
+	"\x17retention_keeps_backlog\x18\x10 \x01(\bH\x0fR\x15retentionKeepsBacklog\x88\x01\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\x12\n" +
 	"\x10_retention_bytesB\x0f\n" +
@@ -10420,7 +10475,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13_retention_consumedB\r\n" +
 	"\v_compactionB\x14\n" +
 	"\x12_compaction_lag_msB\x19\n" +
-	"\x17_tombstone_retention_msJ\x06\b\xe8\a\x10\xe9\aJ\x06\b\xe9\a\x10\xea\a\"\xb9\x02\n" +
+	"\x17_tombstone_retention_msB\x1a\n" +
+	"\x18_retention_keeps_backlogJ\x06\b\xe8\a\x10\xe9\aJ\x06\b\xe9\a\x10\xea\a\"\xb9\x02\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -10522,8 +10578,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"_namespace\"k\n" +
 	"\x12ListTopicsResponse\x12-\n" +
 	"\x06topics\x18\x01 \x03(\v2\x15.quorumq.v1.TopicInfoR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd4\n" +
-	"\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc1\v\n" +
 	"\x12SubscriptionConfig\x125\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.quorumq.v1.SubscriptionKindH\x00R\x04kind\x88\x01\x01\x12\x1e\n" +
 	"\blease_ms\x18\x02 \x01(\x03H\x01R\aleaseMs\x88\x01\x01\x123\n" +
@@ -10546,7 +10601,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x14count_every_delivery\x18\x11 \x01(\bH\x10R\x12countEveryDelivery\x88\x01\x01\x120\n" +
 	"\x12lease_total_ms_max\x18\x12 \x01(\x03H\x11R\x0fleaseTotalMsMax\x88\x01\x01\x128\n" +
 	"\bdeclared\x18\x13 \x01(\v2\x17.quorumq.v1.QueueConfigH\x12R\bdeclared\x88\x01\x01\x124\n" +
-	"\x06policy\x18\x14 \x01(\v2\x17.quorumq.v1.QueueConfigH\x13R\x06policy\x88\x01\x01B\a\n" +
+	"\x06policy\x18\x14 \x01(\v2\x17.quorumq.v1.QueueConfigH\x13R\x06policy\x88\x01\x01\x12*\n" +
+	"\x0emessage_groups\x18\x15 \x01(\bH\x14R\rmessageGroups\x88\x01\x01\x12\x1f\n" +
+	"\bselector\x18\x16 \x01(\tH\x15R\bselector\x88\x01\x01B\a\n" +
 	"\x05_kindB\v\n" +
 	"\t_lease_msB\x16\n" +
 	"\x14_failed_attempts_maxB\x11\n" +
@@ -10566,7 +10623,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15_count_every_deliveryB\x15\n" +
 	"\x13_lease_total_ms_maxB\v\n" +
 	"\t_declaredB\t\n" +
-	"\a_policy\"\xdc\x01\n" +
+	"\a_policyB\x11\n" +
+	"\x0f_message_groupsB\v\n" +
+	"\t_selector\"\xdc\x01\n" +
 	"\x10SubscriptionInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fsubscription_id\x18\x02 \x01(\tR\x0esubscriptionId\x12\x14\n" +
@@ -10855,7 +10914,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tpage_size\x18\x04 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x05 \x01(\tR\tpageTokenB\x12\n" +
-	"\x10_subscription_id\"\xfc\x01\n" +
+	"\x10_subscription_id\"\xbf\x02\n" +
 	"\vSessionInfo\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12#\n" +
@@ -10866,7 +10925,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12%\n" +
 	"\x0eleased_records\x18\x05 \x01(\x04R\rleasedRecords\x12\x1b\n" +
 	"\tsilent_ms\x18\x06 \x01(\x03R\bsilentMs\x12,\n" +
-	"\x12session_timeout_ms\x18\a \x01(\x03R\x10sessionTimeoutMs\"s\n" +
+	"\x12session_timeout_ms\x18\a \x01(\x03R\x10sessionTimeoutMs\x12\x1a\n" +
+	"\bselector\x18\b \x01(\tR\bselector\x12%\n" +
+	"\x0emessage_groups\x18\t \x01(\x04R\rmessageGroups\"s\n" +
 	"\x14ListSessionsResponse\x123\n" +
 	"\bsessions\x18\x01 \x03(\v2\x17.quorumq.v1.SessionInfoR\bsessions\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xaf\x01\n" +
@@ -10905,7 +10966,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rkeep_sessions\x18\x05 \x01(\bR\fkeepSessionsB\x12\n" +
 	"\x10_subscription_id\"6\n" +
 	"\rPurgeResponse\x12%\n" +
-	"\x0epurged_records\x18\x01 \x01(\x04R\rpurgedRecords\"\xe9\x03\n" +
+	"\x0epurged_records\x18\x01 \x01(\x04R\rpurgedRecords\"\x85\x04\n" +
 	"\x14BrowseRecordsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12,\n" +
@@ -10920,7 +10981,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\n" +
 	" \x01(\tR\tpageToken\x124\n" +
-	"\x05start\x18\v \x01(\v2\x19.quorumq.v1.StartPositionH\x04R\x05start\x88\x01\x01B\x12\n" +
+	"\x05start\x18\v \x01(\v2\x19.quorumq.v1.StartPositionH\x04R\x05start\x88\x01\x01\x12\x1a\n" +
+	"\bselector\x18\f \x01(\tR\bselectorB\x12\n" +
 	"\x10_subscription_idB\f\n" +
 	"\n" +
 	"_partitionB\x06\n" +
@@ -11469,7 +11531,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x12\x17\n" +
 	"\x13TRACE_STATE_DELETED\x10\v\x12\x17\n" +
 	"\x13TRACE_STATE_ABORTED\x10\f\x12\x18\n" +
-	"\x14TRACE_STATE_PREPARED\x10\r*\xf8\x03\n" +
+	"\x14TRACE_STATE_PREPARED\x10\r*\xb2\x04\n" +
 	"\n" +
 	"WaitReason\x12\x1b\n" +
 	"\x17WAIT_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -11488,7 +11550,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	")WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE\x10\f\x12\x1e\n" +
 	"\x1aWAIT_REASON_IN_TRANSACTION\x10\r\x12\"\n" +
 	"\x1eWAIT_REASON_BEHIND_TRANSACTION\x10\x0e\x12\x18\n" +
-	"\x14WAIT_REASON_PREPARED\x10\x0f2\xeb\x1c\n" +
+	"\x14WAIT_REASON_PREPARED\x10\x0f\x12\x1c\n" +
+	"\x18WAIT_REASON_NOT_SELECTED\x10\x10\x12\x1a\n" +
+	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\xeb\x1c\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +

@@ -516,6 +516,7 @@ type ConsumerInfo struct {
 	Priority      uint32                 `protobuf:"varint,12,opt,name=priority,proto3" json:"priority,omitempty"`
 	SessionId     string                 `protobuf:"bytes,13,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	Connection    *ConnectionInfo        `protobuf:"bytes,14,opt,name=connection,proto3" json:"connection,omitempty"`
+	Selector      string                 `protobuf:"bytes,15,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -646,6 +647,13 @@ func (x *ConsumerInfo) GetConnection() *ConnectionInfo {
 		return x.Connection
 	}
 	return nil
+}
+
+func (x *ConsumerInfo) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
 }
 
 type ConnectionFilter struct {
@@ -1344,7 +1352,7 @@ const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\x0econsumer_count\x18\x04 \x01(\rR\rconsumerCount\x12#\n" +
 	"\rheld_messages\x18\x05 \x01(\x04R\fheldMessages\x12#\n" +
 	"\ris_confirming\x18\x06 \x01(\bR\fisConfirming\x12)\n" +
-	"\x10is_transactional\x18\a \x01(\bR\x0fisTransactional\"\xf2\x03\n" +
+	"\x10is_transactional\x18\a \x01(\bR\x0fisTransactional\"\x8e\x04\n" +
 	"\fConsumerInfo\x12,\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x18.quorumq.v1.ConsumerKindR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1363,7 +1371,8 @@ const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"session_id\x18\r \x01(\tR\tsessionId\x12:\n" +
 	"\n" +
 	"connection\x18\x0e \x01(\v2\x1a.quorumq.v1.ConnectionInfoR\n" +
-	"connectionB\v\n" +
+	"connection\x12\x1a\n" +
+	"\bselector\x18\x0f \x01(\tR\bselectorB\v\n" +
 	"\t_prefetchB\x10\n" +
 	"\x0e_held_messages\"\xb2\x02\n" +
 	"\x10ConnectionFilter\x12\x18\n" +

@@ -3001,6 +3001,7 @@ type PullRequest struct {
 	KeyRuns          bool                   `protobuf:"varint,15,opt,name=key_runs,json=keyRuns,proto3" json:"key_runs,omitempty"`
 	RestartLeases    bool                   `protobuf:"varint,16,opt,name=restart_leases,json=restartLeases,proto3" json:"restart_leases,omitempty"`
 	SingleAttempt    bool                   `protobuf:"varint,17,opt,name=single_attempt,json=singleAttempt,proto3" json:"single_attempt,omitempty"`
+	Selector         string                 `protobuf:"bytes,18,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -3152,6 +3153,13 @@ func (x *PullRequest) GetSingleAttempt() bool {
 		return x.SingleAttempt
 	}
 	return false
+}
+
+func (x *PullRequest) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
 }
 
 type PullResponse struct {
@@ -3354,6 +3362,7 @@ type OpenSession struct {
 	LastOffsets           []*LastOffset          `protobuf:"bytes,16,rep,name=last_offsets,json=lastOffsets,proto3" json:"last_offsets,omitempty"`
 	AcceptAttachedSettled bool                   `protobuf:"varint,17,opt,name=accept_attached_settled,json=acceptAttachedSettled,proto3" json:"accept_attached_settled,omitempty"`
 	AcceptMoreSettled     bool                   `protobuf:"varint,18,opt,name=accept_more_settled,json=acceptMoreSettled,proto3" json:"accept_more_settled,omitempty"`
+	Selector              string                 `protobuf:"bytes,19,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -3512,6 +3521,13 @@ func (x *OpenSession) GetAcceptMoreSettled() bool {
 		return x.AcceptMoreSettled
 	}
 	return false
+}
+
+func (x *OpenSession) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
 }
 
 type SetWindow struct {
@@ -4787,7 +4803,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x10_subscription_idB\r\n" +
 	"\v_session_id\"E\n" +
 	"\vAckResponse\x126\n" +
-	"\aresults\x18\x01 \x03(\v2\x1c.quorumq.v1.SettlementResultR\aresults\"\xa7\x05\n" +
+	"\aresults\x18\x01 \x03(\v2\x1c.quorumq.v1.SettlementResultR\aresults\"\xc3\x05\n" +
 	"\vPullRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x12\"\n" +
@@ -4811,7 +4827,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x12session_timeout_ms\x18\x0e \x01(\x03R\x10sessionTimeoutMs\x12\x19\n" +
 	"\bkey_runs\x18\x0f \x01(\bR\akeyRuns\x12%\n" +
 	"\x0erestart_leases\x18\x10 \x01(\bR\rrestartLeases\x12%\n" +
-	"\x0esingle_attempt\x18\x11 \x01(\bR\rsingleAttemptB\v\n" +
+	"\x0esingle_attempt\x18\x11 \x01(\bR\rsingleAttempt\x12\x1a\n" +
+	"\bselector\x18\x12 \x01(\tR\bselectorB\v\n" +
 	"\t_topic_idB\x12\n" +
 	"\x10_subscription_idB\r\n" +
 	"\v_session_idB\v\n" +
@@ -4834,7 +4851,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vnext_offset\x18\x03 \x01(\x04R\n" +
-	"nextOffset\"\xb3\x06\n" +
+	"nextOffset\"\xcf\x06\n" +
 	"\vOpenSession\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x12\"\n" +
@@ -4857,7 +4874,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\bpriority\x18\x0f \x01(\rR\bpriority\x129\n" +
 	"\flast_offsets\x18\x10 \x03(\v2\x16.quorumq.v1.LastOffsetR\vlastOffsets\x126\n" +
 	"\x17accept_attached_settled\x18\x11 \x01(\bR\x15acceptAttachedSettled\x12.\n" +
-	"\x13accept_more_settled\x18\x12 \x01(\bR\x11acceptMoreSettledB\v\n" +
+	"\x13accept_more_settled\x18\x12 \x01(\bR\x11acceptMoreSettled\x12\x1a\n" +
+	"\bselector\x18\x13 \x01(\tR\bselectorB\v\n" +
 	"\t_topic_idB\x12\n" +
 	"\x10_subscription_idB\r\n" +
 	"\v_session_idB\v\n" +

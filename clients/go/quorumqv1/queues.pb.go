@@ -143,6 +143,8 @@ type QueueConfig struct {
 	DeliveryLimit        *uint32                `protobuf:"varint,11,opt,name=delivery_limit,json=deliveryLimit,proto3,oneof" json:"delivery_limit,omitempty"`
 	SingleActiveConsumer bool                   `protobuf:"varint,12,opt,name=single_active_consumer,json=singleActiveConsumer,proto3" json:"single_active_consumer,omitempty"`
 	ShowsDeliveryCount   bool                   `protobuf:"varint,13,opt,name=shows_delivery_count,json=showsDeliveryCount,proto3" json:"shows_delivery_count,omitempty"`
+	MessageGroups        bool                   `protobuf:"varint,14,opt,name=message_groups,json=messageGroups,proto3" json:"message_groups,omitempty"`
+	Selector             string                 `protobuf:"bytes,15,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -266,6 +268,20 @@ func (x *QueueConfig) GetShowsDeliveryCount() bool {
 		return x.ShowsDeliveryCount
 	}
 	return false
+}
+
+func (x *QueueConfig) GetMessageGroups() bool {
+	if x != nil {
+		return x.MessageGroups
+	}
+	return false
+}
+
+func (x *QueueConfig) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
 }
 
 type Death struct {
@@ -1417,7 +1433,7 @@ var File_quorumq_v1_queues_proto protoreflect.FileDescriptor
 const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorumq/v1/queues.proto\x12\n" +
-	"quorumq.v1\"\xfa\x05\n" +
+	"quorumq.v1\"\xbd\x06\n" +
 	"\vQueueConfig\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\bR\adurable\x12\x1f\n" +
 	"\vauto_delete\x18\x02 \x01(\bR\n" +
@@ -1434,7 +1450,9 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	" \x01(\tH\x06R\x14deadLetterRoutingKey\x88\x01\x01\x12*\n" +
 	"\x0edelivery_limit\x18\v \x01(\rH\aR\rdeliveryLimit\x88\x01\x01\x124\n" +
 	"\x16single_active_consumer\x18\f \x01(\bR\x14singleActiveConsumer\x120\n" +
-	"\x14shows_delivery_count\x18\r \x01(\bR\x12showsDeliveryCountB\x11\n" +
+	"\x14shows_delivery_count\x18\r \x01(\bR\x12showsDeliveryCount\x12%\n" +
+	"\x0emessage_groups\x18\x0e \x01(\bR\rmessageGroups\x12\x1a\n" +
+	"\bselector\x18\x0f \x01(\tR\bselectorB\x11\n" +
 	"\x0f_message_ttl_msB\x11\n" +
 	"\x0f_idle_expiry_msB\x0f\n" +
 	"\r_priority_maxB\r\n" +

@@ -197,5 +197,5 @@ def _source_name(one: ConsumerState) -> str:
 
 def _consumer_info(one: ConsumerState, connection: pb.ConnectionInfo | None) -> pb.ConsumerInfo:
     values = {name: getattr(one, name) for name in _CONSUMER_FIELDS}
-    values["name"] = client_text(one.name)
+    values["name"], values["selector"] = client_text(one.name), client_text(one.selector)
     return pb.ConsumerInfo(**values, connection=connection)

@@ -18,9 +18,11 @@ from node.filters.jms_fields import (
 )
 from node.filters.records import record_predicate
 from node.filters.selector import compile_selector
+from node.records.deaths import add_death
 from node.records.ingest import ingest
 from node.v1.jms_record_pb2 import JmsRecordDetails
 from quorumq.v1 import records_pb2 as pb
+from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DEATH_REASON_REJECTED, Death, DeathOrigin
 
 FIELDS = JmsFields(
     message_id="ID:1",
@@ -100,6 +102,15 @@ def test_properties_that_cannot_be_headers_are_kept_and_selectable() -> None:
     fields = JmsFields(properties=dict.fromkeys(names, JavaInt(1)))
     assert read_fields(stored(fields)) == fields
     assert selects('"quorumq-x" = 1 AND p1099 = 1 AND JMSType IS NULL', stored(fields))
+
+
+def test_a_dead_letter_is_selectable_by_its_latest_cause() -> None:
+    record = stored(FIELDS)
+    assert selects("dlqDeliveryFailureCause IS NULL", record)
+    add_death(record, Death(reason=DEATH_REASON_REJECTED), DeathOrigin(reason="poison"))
+    assert selects("dlqDeliveryFailureCause = 'poison'", record)
+    add_death(record, Death(reason=DEATH_REASON_EXPIRED))
+    assert selects("dlqDeliveryFailureCause LIKE '%Expired%'", record)
 
 
 def test_text_compares_as_a_number_only_if_another_protocol_sent_it() -> None:
