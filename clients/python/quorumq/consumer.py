@@ -78,14 +78,11 @@ class Consumer:
             raise ValueError(f"window_records must be at least 1, not {window_records}")
         check_plain_function("on_assigned", on_assigned)
         check_plain_function("on_revoked", on_revoked)
-        self.topic = topic
-        self.subscription = subscription
-        self.selector = selector
+        self.topic, self.subscription, self.selector = topic, subscription, selector
         self.closed = False
         self._connection = connection
         self._is_adaptive = window_records is None
-        self._is_started = self._is_stuck = False
-        self._has_handler = False
+        self._is_started = self._is_stuck = self._has_handler = False
         self._suspect_timer: asyncio.TimerHandle | None = None
         self._max_processing_s = seconds("max_processing_ms", max_processing_ms)
         self._timeout_s = seconds("timeout_ms", timeout_ms)
