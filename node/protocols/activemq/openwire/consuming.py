@@ -28,7 +28,6 @@ from node.protocols.activemq.openwire.link import Asked, Link, Peer
 from node.protocols.activemq.openwire.message_codec import HeadCache, read_ack, read_ack_head
 from node.protocols.activemq.openwire.transactions import OpenTransaction, Transactions
 
-CONSUMERS_MAX = 10_000
 _DELIVERED, _POISON, _STANDARD, _REDELIVERED, _INDIVIDUAL, _UNMATCHED, _EXPIRED = c.AckType
 _HELD_PER_WORK = 64
 
@@ -68,8 +67,6 @@ class Consuming:
             watcher = TemporaryAdvisories(self._link, self._client, info.consumer, kinds)
             self._advisories[key] = watcher
             return
-        if len(self.consumers) >= CONSUMERS_MAX:
-            raise over_limit(f"a connection may have {CONSUMERS_MAX} consumers")
         options = SubscribeOptions(
             destination=destination,
             name=f"{self._peer.connection_id}:{key[0]}:{key[1]}",

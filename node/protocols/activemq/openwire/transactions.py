@@ -15,13 +15,11 @@ from node.protocols.activemq.openwire.errors import (
     JavaException,
     JmsError,
     illegal_state,
-    over_limit,
     unsupported,
 )
 from node.protocols.activemq.openwire.held_messages import HeldMessages
 from node.protocols.activemq.openwire.link import Asked, Link, Peer
 
-TRANSACTIONS_MAX = 1_000
 _REPLAY_COMMANDS_MAX = 50_000
 _LOST_COMMANDS = "acknowledgements may have been lost in a failover"
 
@@ -110,8 +108,6 @@ class Transactions:
         self._link.answer(asked)
 
     def _begin(self, number: int, command_id: int, has_consumers: bool) -> None:
-        if len(self._open) >= TRANSACTIONS_MAX:
-            raise over_limit(f"a connection may have {TRANSACTIONS_MAX} open transactions")
         transaction = OpenTransaction(command_id)
         self._client.begin(transaction)
         self._open[number] = transaction
