@@ -154,6 +154,20 @@ def test_selectors_exclusive_consumers_and_no_local_reach_the_model():
     simulate(scenario)
 
 
+def test_a_consumer_is_told_of_the_first_message_that_it_gets_of_a_group():
+    async def scenario(cluster):
+        client = await cluster.connect()
+        for group, sequence in (("a", 1), ("b", 1), (None, 0), ("a", 2), ("a", -1), ("a", 1)):
+            await client.send(QUEUE, "", group_id=group, group_sequence=sequence)
+        consumer, firsts = await client.consume(QUEUE), []
+        for _ in range(6):
+            consumer.ack([got := await consumer.receive()])
+            firsts.append(got.message.is_first_of_group)
+        assert firsts == [True, True, False, False, False, True]
+
+    simulate(scenario)
+
+
 def test_a_durable_subscription_belongs_to_its_client_id():
     async def scenario(cluster):
         client = await cluster.connect(client_id="app")

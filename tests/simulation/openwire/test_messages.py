@@ -47,6 +47,7 @@ def test_a_message_arrives_as_it_was_sent():
             timestamp_ms=now_ms,
             jms_type="t",
             user_id="ada",
+            is_first_of_group=True,
         )
         await client.call(sent)
         got = await (await client.consume(QUEUE)).receive()
@@ -62,7 +63,7 @@ def test_text_and_bytes_are_inflated_and_other_bodies_stay_as_they_are():
     packed = zlib.compress(b"not read")
     cases = [
         (c.TextMessage, zlib.compress(text_content("abc")), True, text_content("abc"), False),
-        (c.BytesMessage, b"\0\0\0\x03" + zlib.compress(b"abc"), True, b"abc", False),
+        (c.BytesMessage, b"\0\0\0\x03" + zlib.compress(b"abc\0\0"), True, b"abc", False),
         (c.TextMessage, None, False, None, False),
         (c.TextMessage, text_content(""), False, text_content(""), False),
         (c.WireMessage, None, False, None, False),

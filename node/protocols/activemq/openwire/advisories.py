@@ -65,7 +65,8 @@ class TemporaryAdvisories:
         message.is_persistent = False
         name = f"ID:quorumq-advisory-{self._link.since_ms}:0:0:{self._sequence}"
         message_id, change = wire_identity(name, 0), _change_bytes(destination, exists)
-        self._link.output.send(dispatch_frame(self._consumer, message, message_id, 0, 0, change))
+        frame = dispatch_frame(self._consumer, message, message_id, 0, 0, structure=change)
+        self._link.output.send(frame)
 
 
 @lru_cache(maxsize=16)

@@ -34,7 +34,7 @@ def set_body(message: Message, content: bytes, is_compressed: bool) -> None:
     elif not is_compressed:
         message.body = content
     elif message.body_type is _BYTES:
-        message.body = content and _inflate(content[INT.size :])  # The inflated size comes first.
+        message.body = content and _inflate_bytes(content)
     else:
         message.body, message.extra = content, _COMPRESSED
 
@@ -60,6 +60,14 @@ def _text_of(content: bytes) -> bytes | None:
         return to_utf8(text)
     except ValueError:
         raise bad_message("the text is not in Java's UTF-8") from None
+
+
+def _inflate_bytes(content: bytes) -> bytes:
+    """The size comes first. The client may have compressed the unused end of its buffer too."""
+    size, inflated = int.from_bytes(content[:4]), _inflate(content[4:])
+    if size > len(inflated):
+        raise bad_message(f"a body of {size} bytes is announced, but it has {len(inflated)}")
+    return inflated[:size]
 
 
 def _inflate(data: bytes) -> bytes:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 
 from node.protocols.activemq.destinations.errors import DestinationError
@@ -17,6 +19,7 @@ from node.protocols.activemq.openwire.link import Link
 from node.protocols.activemq.openwire.message_codec import dispatch_frame, wire_identity
 
 PREFETCH_MAX = 32_767
+REMEMBERED_GROUPS_MAX = 1_024
 _PULL_S_MAX = 365 * 86_400.0
 
 
@@ -36,6 +39,7 @@ class WireConsumer:
         self.set_prefetch(info.prefetch)
         self._link, self._advisories = link, advisories
         self._id = write_nested(info.consumer)
+        self._groups: OrderedDict[bytes, bool] = OrderedDict()
         self._is_pulling = False
         self._pull_timeout: asyncio.Task[None] | None = None
 
@@ -79,6 +83,19 @@ class WireConsumer:
             self._pull_timeout.cancel()
             self._pull_timeout = None
 
+    def _begins_group(self, message: Message) -> bool:
+        """Returns JMSXGroupFirstForConsumer. A negative sequence number closes the group."""
+        if message.destination.is_topic or self.info.is_browser:
+            return False
+        key, groups = (message.destination, message.group_id), self._groups
+        digest = hashlib.blake2b(repr(key).encode(), digest_size=8).digest()  # Ids may be long.
+        is_known = groups.pop(digest, False)
+        if message.group_sequence >= 0:
+            groups[digest] = True
+            if len(groups) > REMEMBERED_GROUPS_MAX:
+                groups.popitem(last=False)
+        return not is_known
+
     def _dispatch_nothing(self) -> None:
         nothing = c.MessageDispatch(self.info.consumer, self.info.destination)
         self._link.output.send(encode_frame(nothing))
@@ -97,7 +114,8 @@ class WireConsumer:
         message_id, link = wire_identity(message.message_id, tag), self._link
         self.held.add(tag, message_id[1])
         link.activity.delivered += 1
-        link.output.send(dispatch_frame(self._id, message, message_id, tag, redeliveries))
+        is_first = message.group_id is not None and self._begins_group(message)
+        link.output.send(dispatch_frame(self._id, message, message_id, tag, redeliveries, is_first))
         if self._is_pulling:
             self._end_pull()
 

@@ -45,7 +45,7 @@ _WIRE_TYPES = {body_type: bytes([1, number]) for number, body_type in BODY_TYPES
 _PLAIN_TAIL_BYTES = 37
 _PLAIN_TAIL = Struct(">H?4xB8xB2xB17x")
 _NO_COMMAND = bytes(5)
-_AFTER_USER = bytes(20)
+_AFTER_USER = bytes(19)
 _DISPATCH_HEAD = Struct(">ib5x")
 
 H = TypeVar("H")
@@ -183,6 +183,7 @@ def dispatch_frame(
     message_id: tuple[bytes, bytes],
     tag: int,
     redeliveries: int,
+    is_first_of_group: bool = False,
     structure: bytes = NULL,
 ) -> bytes:
     """Takes the encoded ConsumerId. The tag becomes the broker's sequence number in the id."""
@@ -222,6 +223,7 @@ def dispatch_frame(
             b"\0\0\0\0\0\0\0\0\0",
             NULL if message.user_id is None else write_text(message.user_id),
             _AFTER_USER,
+            b"\1" if is_first_of_group else NULL,
             count,
         )
     )
