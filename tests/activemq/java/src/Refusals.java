@@ -11,12 +11,17 @@ final class Refusals {
   @Scenario
   static void xaIsRefused(Fixture f) throws Exception {
     var connection = (XAConnection) f.open(new ActiveMQXAConnectionFactory(f.url(1)));
-    var resource = connection.createXASession().getXAResource();
+    var session = connection.createXASession();
+    var resource = session.getXAResource();
     var xid = new XATransactionId();
     xid.setFormatId(1);
     xid.setGlobalTransactionId(new byte[] {1});
     xid.setBranchQualifier(new byte[] {2});
-    var error = Expect.refused(XAException.class, () -> resource.start(xid, XAResource.TMNOFLAGS));
+    resource.start(xid, XAResource.TMNOFLAGS); // The client does not wait for an answer to this.
+    session.createProducer(f.queue()).send(session.createTextMessage("never"));
+    var error = Expect.refused(XAException.class, () -> resource.end(xid, XAResource.TMSUCCESS));
     Expect.that(error.getMessage().contains("XA"), "the error names XA: " + error.getMessage());
+    Expect.refused(XAException.class, () -> resource.commit(xid, true));
+    f.expectRemaining(f.queue());
   }
 }
