@@ -1,8 +1,10 @@
-# Builds and lints the client programs that `make test-activemq` runs. Needs Java and Maven.
+# Builds and lints the client programs that `make test-activemq` runs. Needs Java, Maven and Node.js.
 
 MAVEN := mvn --batch-mode --quiet
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
+BIN := node_modules/.bin
+INSTALLED := javascript/node_modules/.package-lock.json
 POMS := java/pom.xml ../../bench/compare/activemq/pom.xml
 SOURCES := $(wildcard java/src/*.java)
 # ActiveMQ 6 has its API in the package jakarta.jms, and ActiveMQ 5 in javax.jms.
@@ -11,7 +13,11 @@ APIS := jakarta javax
 .PHONY: programs java-programs lint format clean
 .SECONDARY:
 
-programs: java-programs
+programs: $(INSTALLED) java-programs
+
+$(INSTALLED): javascript/package.json javascript/package-lock.json
+	cd javascript && npm ci --no-audit --no-fund --ignore-scripts
+	touch $@
 
 java-programs: $(APIS:%=build/%/classes/.compiled)
 
@@ -28,11 +34,13 @@ build/%/classes/.compiled: build/%/jars/.copied $(SOURCES)
 	  -cp 'build/$*/jars/*' -d $(@D) build/$*/src/*.java
 	touch $@
 
-lint:
+lint: $(INSTALLED)
+	cd javascript && $(BIN)/prettier --log-level warn --check . && $(BIN)/eslint --max-warnings 0 .
 	for pom in $(POMS); do $(MAVEN) --file $$pom spotless:check checkstyle:check || exit; done
 
-format:
+format: $(INSTALLED)
+	cd javascript && $(BIN)/prettier --log-level warn --write .
 	for pom in $(POMS); do $(MAVEN) --file $$pom spotless:apply || exit; done
 
 clean:
-	rm -rf build $(POMS:pom.xml=target)
+	rm -rf build $(POMS:pom.xml=target) javascript/node_modules

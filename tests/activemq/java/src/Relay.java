@@ -18,7 +18,7 @@ public final class Relay {
                 ? "text " + Expect.text(message)
                 : "bytes " + new String(message.getBody(byte[].class), StandardCharsets.UTF_8);
         var group = message.getStringProperty("JMSXGroupID");
-        System.out.println(body + " " + group + " " + message.getIntProperty("count"));
+        System.out.println(body + " " + group + " " + message.getLongProperty("count"));
       }
       for (var name : List.of(arguments).subList(3, arguments.length)) {
         var bytes = f.sending().createBytesMessage();
