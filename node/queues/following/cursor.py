@@ -98,6 +98,9 @@ class TopicCursor:
     async def flush(self) -> None:
         """Has nothing to wait for."""
 
+    async def quiesce(self) -> None:
+        """Has nothing that others could receive."""
+
     # --- following -------------------------------------------------------------------------------
 
     @property

@@ -229,6 +229,21 @@ async def test_a_pull_ends_when_no_message_is_ready(cluster):
         assert [one.message.body for one in consumer.received] == expected
 
 
+@simulated(nodes=3)
+async def test_a_pull_that_got_nothing_reserves_no_later_message(cluster):
+    consumers = [await cluster.jms(n).subscribe("q", credit=1) for n in (1, 2)]
+    for consumer in consumers:
+        await consumer.subscription.drain()
+        consumer.credit = 0
+        await consumer.subscription.withdraw()
+    await cluster.jms(3).send("q", "a", "b", "c")
+    for consumer, expected in zip(
+        (*consumers[::-1], consumers[1]), (b"a", b"b", b"c"), strict=True
+    ):
+        consumer.allow(1)
+        assert (await consumer.take())[0].message.body == expected
+
+
 @simulated()
 async def test_a_browser_changes_nothing(cluster):
     jms, bodies = cluster.jms(), [*map(str, range(450)), "x" * 100_000]

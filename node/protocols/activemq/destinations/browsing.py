@@ -125,3 +125,6 @@ class Browser:
 
     async def flush(self) -> None:
         """Has nothing to wait for."""
+
+    async def quiesce(self) -> None:
+        """Has nothing that others could receive."""

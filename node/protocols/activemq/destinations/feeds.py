@@ -50,6 +50,8 @@ class FeedSource(Protocol):
 
     async def flush(self) -> None: ...
 
+    async def quiesce(self) -> None: ...
+
 
 class Attachment(Protocol):
     """Describes a `Consumption` or a browser."""

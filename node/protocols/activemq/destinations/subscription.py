@@ -135,6 +135,14 @@ class Subscription:
                     async with asyncio.timeout(_DRAIN_S):
                         await delivery.wait()
 
+    async def withdraw(self) -> None:
+        """Follows the end of a pull that got nothing. It returns when the queues know that the
+        receiver has no room, so that their next message is not set aside for it."""
+        with suppress(RequestRefused):  # The next leader learns the window anyway.
+            for feed in list(self.feeds.values()):
+                if feed.origin.subscription:
+                    await feed.source.quiesce()
+
     def close(self, *, last_seen_tag: int | None = None) -> None:
         """Stops deliveries, and returns the unacknowledged messages to their queues.
 
