@@ -108,8 +108,20 @@ public final class FailoverApplication {
             }
           } catch (JMSException interrupted) {
             System.err.println("The message will be redelivered: " + interrupted);
+            retry(session);
           }
         });
+  }
+
+  /** After a failover, the client refuses sends until the open transaction is rolled back. */
+  private static void retry(Session session) {
+    try {
+      if (session.getTransacted()) {
+        session.rollback();
+      }
+    } catch (JMSException failure) {
+      throw new IllegalStateException(failure);
+    }
   }
 
   private void verify(ActiveMQDestination destination, int count) throws Exception {
