@@ -27,7 +27,8 @@ ROUTES = {ORDERS: (ORDERS,), BACKLOG: (BACKLOG,), FORWARDED: (FORWARDED,), EVENT
 # The backlog and the second durable subscription wait for the drain.
 CONSUMED = (ORDERS, ORDERS, FORWARDED, FORWARDED, DURABLE[0])
 SENDERS, BATCH_MAX, SEND_SHARE = 4, 8, 0.1
-ENDINGS = (None, None, None, None, COMMIT, COMMIT, ABORT)
+# Some connections use no transactions, so that a fault finds plain frames in flight.
+ENDINGS: tuple[tuple[str | None, ...], ...] = ((None,), (None, COMMIT, COMMIT, ABORT))
 PREFETCHES = (5, 50, 1_000)
 LIFE_S = (1.0, 6.0)  # of a connection
 WAIT_S, RETRY_S, DRAIN_S = 0.1, 0.1, 180.0
@@ -118,7 +119,7 @@ class StompWorkload(Workload):
         record("ok")
 
     async def _send(self, process: int, link: StompLink) -> None:
-        ends_at = monotonic() + self.random.uniform(*LIFE_S)
+        ends_at, endings = monotonic() + self.random.uniform(*LIFE_S), self.random.choice(ENDINGS)
         async for _ in self.pace(round(SENDERS / SEND_SHARE)):
             if monotonic() > ends_at:
                 return
@@ -126,7 +127,7 @@ class StompWorkload(Workload):
             frames, sends = self._new_messages(
                 self.random.choices((ORDERS, BACKLOG, EVENTS), k=size)
             )
-            ending = self.random.choice(ENDINGS)
+            ending = self.random.choice(endings)
             with self._operation(process, "stomp-send", sends=sends, ending=ending):
                 await link.call(_enclosed(frames, ending))
 
@@ -152,12 +153,16 @@ class StompWorkload(Workload):
     async def _consume(self, inbox: str, process: int, link: StompLink) -> None:
         """Ends by closing the socket, usually while it holds messages."""
         await self._subscribe(inbox, self.random.choice(PREFETCHES), process, link)
-        ends_at = monotonic() + self.random.uniform(*LIFE_S)
+        ends_at, endings = monotonic() + self.random.uniform(*LIFE_S), self.random.choice(ENDINGS)
+        held: list[StompFrame] = []
         while True:
-            messages = await self._receive(inbox, process, link)
+            held += await self._receive(inbox, process, link)
             if self.stopping or monotonic() > ends_at:
                 return
-            await self._acknowledge(inbox, process, link, messages, self.random.choice(ENDINGS))
+            # Keeping some gives it messages to acknowledge when its node is already cut off.
+            size = self.random.randint(0, len(held))
+            done, held = held[:size], held[size:]
+            await self._acknowledge(inbox, process, link, done, self.random.choice(endings))
 
     async def _receive(self, inbox: str, process: int, link: StompLink) -> list[StompFrame]:
         with self._operation(process, "stomp-deliver", inbox=inbox) as op:
