@@ -103,7 +103,9 @@ class TargetedQueue(ScheduledQueue):
                 for offset in offsets_of(lease.base_offset, lease.bits):
                     self.lease_of[offset] = lease_id
                     leased.append((self.queue.sessions[lease.session].session_id, offset))
-        self.has_more_work = plan.has_more_work or bool(leased)
+        self.has_more_work = bool(
+            plan.has_more_work or leased or self.scheduler.targeting.is_searching
+        )
         return leased
 
     async def serve(self, **credit: int) -> dict[str, list[int]]:
@@ -251,6 +253,40 @@ class Model:
             del self.owners[key]
 
 
+def disturb(model: Model, random: Random, new_name: str, kinds, priorities) -> None:
+    """Does one of the things that happen between two turns."""
+    queue = model.queue
+    draw = random.random()
+    if draw < 0.3:
+        batch = [
+            colored(
+                random.choice(["red", "blue", "grey"]),
+                closes=random.random() < 0.1,
+                key=random.choice([None, b"a", b"b", b"c", b"d", b"e"]),
+                priority=random.choice(priorities),
+                delay_ms=1_000 if random.random() < 0.05 else None,
+            )
+            for _ in range(random.randint(1, 9))
+        ]
+        for record in batch:
+            model.due_ms[len(model.records)] = record.delay_ms and queue.now_ms + 1_000
+            model.records.append(record)
+        queue.produce(batch)
+    elif draw < 0.4 and len(queue.selectors) < 4:
+        queue.join(new_name, random.choice(kinds))
+    elif draw < 0.44 and queue.selectors:
+        queue.leave(name := random.choice(list(queue.selectors)))
+        for offset in [at for at, one in model.holders.items() if one == name]:
+            del model.holders[offset]
+            model.due_ms[offset] = 0
+        model.owners = {key: one for key, one in model.owners.items() if one != name}
+    elif draw < 0.46:
+        queue.change_leader()
+        model.owners.clear()
+    elif draw < 0.55:
+        queue.now_ms += 500
+
+
 @pytest.mark.parametrize("seed", tiered(range(300), longer=12))
 async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypatch, seed) -> None:
     random = Random(seed)
@@ -266,35 +302,7 @@ async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypa
     priorities = random.choice([[0], [0, 0, 3]])
 
     for step in range(120):
-        draw = random.random()
-        if draw < 0.3:
-            batch = [
-                colored(
-                    random.choice(["red", "blue", "grey"]),
-                    closes=random.random() < 0.1,
-                    key=random.choice([None, b"a", b"b", b"c", b"d", b"e"]),
-                    priority=random.choice(priorities),
-                    delay_ms=1_000 if random.random() < 0.05 else None,
-                )
-                for _ in range(random.randint(1, 9))
-            ]
-            for record in batch:
-                model.due_ms[len(model.records)] = record.delay_ms and queue.now_ms + 1_000
-                model.records.append(record)
-            queue.produce(batch)
-        elif draw < 0.4 and len(queue.selectors) < 4:
-            queue.join(f"c{step}", random.choice(kinds))
-        elif draw < 0.44 and queue.selectors:
-            queue.leave(name := random.choice(list(queue.selectors)))
-            for offset in [at for at, one in model.holders.items() if one == name]:
-                del model.holders[offset]
-                model.due_ms[offset] = 0
-            model.owners = {key: one for key, one in model.owners.items() if one != name}
-        elif draw < 0.46:
-            queue.change_leader()
-            model.owners.clear()
-        elif draw < 0.55:
-            queue.now_ms += 500
+        disturb(model, random, f"c{step}", kinds, priorities)
         credit = {name: random.choice([0, 1, 4]) for name in queue.selectors}
         done = [offset for offset in model.holders if random.random() < 0.3]
         retry = [(at, random.choice([0, queue.now_ms + 1_000])) for at in done[::4]]

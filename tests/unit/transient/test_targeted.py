@@ -1,7 +1,6 @@
 """Tests selectors and message groups on a queue whose messages are in memory or spilled."""
 
 import asyncio
-from random import Random
 
 import pytest
 
@@ -39,81 +38,98 @@ async def test_a_search_yields_and_leaves_spilled_messages_in_their_runs(host):
     assert queue._ready.entry_count == entries + 1 < 10_000
 
 
+class Model:
+    """Knows which messages wait and who holds the others, by their numbers."""
+
+    def __init__(self, queue):
+        self.queue = queue
+        self.records, self.waiting, self.holders, self.receivers = [], set(), {}, []
+
+    def group_of(self, number):
+        return self.records[number].key if self.queue.config.message_groups else b""
+
+    def put(self, color, **fields):
+        record = colored(color, value=b"%d" % len(self.records), **fields)
+        self.waiting.add(len(self.records))
+        self.records.append(record)
+        assert self.queue.put(record.SerializeToString()) is None
+
+    async def join(self, selector, prefetch):
+        receiver = CheckingReceiver(self, selector, prefetch)
+        self.receivers.append(receiver)
+        await self.queue.attach(receiver, is_exclusive=False, options=ConsumerOptions(selector))
+        self.queue.wake(receiver)
+        return receiver
+
+
+class CheckingReceiver(RecordingReceiver):
+    def __init__(self, model, selector, prefetch):
+        super().__init__(prefetch=prefetch)
+        self.model, self.queue, self.selector = model, model.queue, selector
+
+    def selects(self, number):
+        color = self.model.records[number].headers[0].value.decode()
+        return self.selector in ("", f"color = '{color}'")
+
+    def deliver(self, message):
+        super().deliver(message)
+        model, number = self.model, int(message.record.value)
+        key = model.group_of(number)
+        assert number == min(
+            n for n in model.waiting if model.group_of(n) == key and self.selects(n)
+        )
+        if key:
+            assert {one for n, one in model.holders.items() if model.group_of(n) == key} <= {self}
+        model.waiting.remove(number)
+        model.holders[number] = self
+
+    def settle(self, disposition=Disposition.ACKNOWLEDGE):
+        for number in [n for n, one in self.model.holders.items() if one is self]:
+            del self.model.holders[number]
+            if disposition is Disposition.REQUEUE:
+                self.model.waiting.add(number)
+        super().settle(disposition)
+
+    def leave(self):
+        self.queue.detach(self)
+        self.settle(Disposition.REQUEUE)
+        self.model.receivers.remove(self)
+
+
 @pytest.mark.parametrize("seed", tiered(range(60), longer=4))
 def test_no_message_is_misdelivered_overtaken_or_stranded(seed, monkeypatch):
     monkeypatch.setattr(spill, "PAGE_BYTES", 2_000)
     monkeypatch.setattr(spill, "CACHED_BYTES_MAX", 4_000)
 
-    async def scenario(_random):
-        random, host = Random(seed), RecordingHost()
+    async def scenario(random):
+        host = RecordingHost()
         without_memory(host, random.choice([0, 3_000, 1 << 20]))
-        queue = host.queue(message_groups=seed % 2 > 0, length_bytes_max=1 << 30)
-        records, waiting, holders, receivers = [], set(), {}, {}
-
-        def group_of(number):
-            return records[number].key if seed % 2 else b""
-
-        def selects(receiver, number):
-            color = records[number].headers[0].value.decode()
-            return receivers[receiver] in ("", f"color = '{color}'")
-
-        class Checking(RecordingReceiver):
-            def deliver(self, message):
-                super().deliver(message)
-                number = int(message.record.value)
-                rivals = [n for n in waiting if group_of(n) == group_of(number)]
-                assert number == min(n for n in rivals if selects(self, n))
-                if key := group_of(number):
-                    assert {one for n, one in holders.items() if group_of(n) == key} <= {self}
-                waiting.remove(number)
-                holders[number] = self
-
-        async def join(selector, prefetch):
-            receiver = Checking(prefetch=prefetch)
-            receiver.queue, receivers[receiver] = queue, selector
-            await queue.attach(receiver, is_exclusive=False, options=ConsumerOptions(selector))
-            queue.wake(receiver)
-            return receiver
-
-        def settle(receiver, disposition):
-            for number in [n for n, one in holders.items() if one is receiver]:
-                del holders[number]
-                if disposition is Disposition.REQUEUE:
-                    waiting.add(number)
-            receiver.settle(disposition)
-
-        def leave(receiver):
-            queue.detach(receiver)
-            settle(receiver, Disposition.REQUEUE)
-            del receivers[receiver]
-
+        queue = host.queue(message_groups=seed % 2 == 0, length_bytes_max=1 << 30)
+        model = Model(queue)
+        receivers = model.receivers
         for _ in range(400):
             if (draw := random.random()) < 0.65:
                 color, key = random.choice(["red", "blue"]), random.choice([None, b"a", b"b", b"c"])
-                closes = random.random() < 0.2
-                record = colored(color, closes=closes, key=key, value=b"%d" % len(records))
-                waiting.add(len(records))
-                records.append(record)
-                assert queue.put(record.SerializeToString()) is None
+                model.put(color, key=key, closes=random.random() < 0.2)
             elif draw < 0.7 and len(receivers) < 4:
-                await join(random.choice(["", RED, RED, BLUE]), random.choice([1, 3]))
+                await model.join(random.choice(["", RED, RED, BLUE]), random.choice([1, 3]))
             elif draw < 0.73 and receivers:
-                leave(random.choice(list(receivers)))
+                random.choice(receivers).leave()
             elif receivers:
                 dispositions = [Disposition.ACKNOWLEDGE] * 3 + [Disposition.REQUEUE]
-                settle(random.choice(list(receivers)), random.choice(dispositions))
+                random.choice(receivers).settle(random.choice(dispositions))
             await asyncio.sleep(random.choice([0, 0.1]))
-            assert queue.message_count == len(waiting)
-            assert queue._ready.body_bytes == sum(len(records[n].value) for n in waiting)
-        for receiver in list(receivers):
-            leave(receiver)
+            assert queue.message_count == len(model.waiting)
+            assert queue._ready.body_bytes == sum(len(b"%d" % n) for n in model.waiting)
+        while receivers:
+            receivers[0].leave()
         for selector in (BLUE, RED):
-            receiver = await join(selector, 1_000)
+            receiver = await model.join(selector, 1_000)
             await asyncio.sleep(10)
-            settle(receiver, Disposition.ACKNOWLEDGE)
-            leave(receiver)
+            receiver.settle()
+            receiver.leave()
         await host.tasks.join()
-        assert not waiting
+        assert not model.waiting
         assert is_empty(host)
 
     run_simulation(scenario, seed=seed)

@@ -108,6 +108,7 @@ class QueueLeader:
             or (rules is not None and rules.is_watched)
             or self.supply.watchers
             or self.scheduler.targeting.has_callers
+            or self.scheduler.targeting.is_searching
             or self.queue.sessions
             or self.settlements.has_callers
             or self.sessions.closings.has_callers
@@ -254,6 +255,9 @@ class QueueLeader:
             requeues=requeues,
             reserves=self.reserves.to_fill(),
         )
+        if self.scheduler.targeting.is_searching:
+            # A request takes many iterations of the loop, and would wait for a slice in each.
+            self._wake_later()
         self.sessions.add_to(turn, batch)
         self.settlements.add_to(turn, settings, batch, self.scheduler, requeues=requeues)
         self.dead_letters.add_to(turn)

@@ -171,13 +171,9 @@ class LeaseScheduler:
         records leases none, because the policies have yet to see its effect. `reserves` get what
         the consumers' credit leaves. The entry may requeue the records of `returning` leases.
         """
-        queue, machine = self._queue, self._store.machine
-        backlog = self._current_backlog(settings)
+        machine, backlog = self._store.machine, self._current_backlog(settings)
         late_acks, targeting = late_acks or {}, self.targeting
-        if targeting.scans:
-            targeting.begin_turn()
-            if targeting.is_selecting:
-                backlog.classifier.require(machine.stable_offset)
+        targeting.begin_turn()
         plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
         self._appends.prune(machine.applied_index, index)
         self._appends.is_caught_up = False
@@ -197,36 +193,44 @@ class LeaseScheduler:
                     backlog.withhold(row_id, bits)
                 if settings.rules is not None and (due := backlog.delay.take_newly_due()):
                     self._promised = min(self._promised + due, consumers.credit)
-                new_records = machine.stable_offset - queue.cursor + self._appends.records
-                if machine.compacted:
-                    new_records -= machine.compacted.count(queue.cursor, machine.stable_offset)
-                available = backlog.ready.records + new_records
-                if targeting.needs_turns:
-                    available = queue.waiting_records + new_records
+                if targeting.is_selecting:
                     targeting.search()
-                    plan.has_more_work |= targeting.is_searching
-                leases = self._lease_builder(consumers, settings, index, available)
+                leases = self._lease_builder(consumers, settings, index, self._available_records())
                 self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.has_more_work |= plan.is_partial
         except (CorruptRow, CorruptEntry) as error:
             plan.damage, plan.is_partial, plan.has_more_work = error, False, False
         if leases is not None:
-            plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
-            plan.capacity = leases.capacity
-            leased = consumers.granted_records - plan.granted_before
-            self._promised = max(0, self._promised - leased)
-            if settings.rules is not None:  # A delayed record arrives when it becomes due.
-                promoted = (group for one in plan.sorted if one.source for group in one.groups)
-                self._promised += sum(group.bits.bit_count() for group in promoted)
-            read_us = self.sizes.read_bytes // BYTES_PER_US
-            self._reader.budget.spend(LEASE_US * leases.count + read_us)
+            self._add_leases(leases, settings)
         if targeting.is_in_use:
             has_capacity = plan.damage is None and (leases is None or plan.capacity > 0)
             targeting.end_turn(is_partial=plan.is_partial, has_capacity=has_capacity)
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
         return plan
+
+    def _available_records(self) -> int:
+        """Returns how many records the consumers have to share."""
+        queue, machine = self._queue, self._store.machine
+        records = machine.stable_offset - queue.cursor + self._appends.records
+        if machine.compacted:
+            records -= machine.compacted.count(queue.cursor, machine.stable_offset)
+        if self.targeting.needs_turns:
+            return records + queue.waiting_records
+        return records + self.backlog.ready.records
+
+    def _add_leases(self, leases: LeaseBuilder, settings: QueueSettings) -> None:
+        plan = self.plan
+        plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
+        plan.capacity = leases.capacity
+        leased = leases.consumers.granted_records - plan.granted_before
+        self._promised = max(0, self._promised - leased)
+        if settings.rules is not None:  # A delayed record arrives when it becomes due.
+            promoted = (group for one in plan.sorted if one.source for group in one.groups)
+            self._promised += sum(group.bits.bit_count() for group in promoted)
+        read_us = self.sizes.read_bytes // BYTES_PER_US
+        self._reader.budget.spend(LEASE_US * leases.count + read_us)
 
     def turn_ended(self) -> None:
         plan, mark_changed = self.plan, self.backlog.mark_changed
@@ -413,8 +417,8 @@ class LeaseScheduler:
             self._lease_in_order(leases, sys.maxsize)
             return
         before = len(leases.taken)
-        is_cut_short = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
-        self.plan.has_more_work |= is_cut_short
+        has_parked = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
+        self.plan.has_more_work |= has_parked
         self.plan.leased_rows.update((taken.source, None) for taken in leases.taken[before:])
 
     def _lease_in_order(self, leases: LeaseBuilder, rounds: int) -> bool:

@@ -29,8 +29,10 @@ from node.storage.record_index import RecordRow
 
 GROUPS_MAX = 100_000
 PARKED_BYTES_MAX = 32 << 20
+_EXAMINE_US = 30  # to find the next records of a consumer
 _ENTRY_BYTES = 200  # for one group's records in one row, besides their bits
-_EXAMINED_AHEAD = 128  # records, besides those for which the consumer has credit
+# Records beyond a consumer's credit are examined in steps that grow while it may take none.
+_AHEAD_MIN, _AHEAD_MAX = 32, 1_024
 # A lease begins one new group, and another for every so many that its session has already.
 _GROUPS_PER_NEW_ONE = 8
 
@@ -104,6 +106,7 @@ class MessageGroups:
         self._early: list[Group] = []  # each with a block until the partition is no longer held
         self._changed: dict[Group, None] = {}
         self._now_ms = 0
+        self._ahead = _AHEAD_MIN
 
     @property
     def has_work(self) -> bool:
@@ -383,7 +386,7 @@ class MessageGroups:
         if not self._reader.has_keys(stored):
             return offered, 0
         shift = self._available.rows[row_id].base_offset - stored.base_offset
-        places = offsets_of(shift, lowest(offered, records_max + _EXAMINED_AHEAD))
+        places = offsets_of(shift, lowest(offered, records_max + self._ahead))
         new_max = 1 + self.count(session) // _GROUPS_PER_NEW_ONE if has_rivals else records_max
         new_max = min(new_max, GROUPS_MAX - len(self._groups) + len(self._idle))
         can_park = self._parked_bytes < PARKED_BYTES_MAX
@@ -408,7 +411,8 @@ class MessageGroups:
                 break
         for group, bits in refused.items():
             self._park(group, row_id, bits)
-        self._reader.budget.spend(RECORD_US * len(places) // 2 + ROW_US * (1 + len(refused)))
+        self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
+        self._reader.budget.spend(_EXAMINE_US + RECORD_US * len(places) + ROW_US * len(refused))
         return taken, sum(refused.values())
 
     def leased(self, session: int, stored: RecordRow, row_id: int, row: Waiting, bits: int) -> None:

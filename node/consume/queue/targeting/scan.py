@@ -16,6 +16,7 @@ from node.partition.queue_rows import Waiting, below
 
 _LOOK_AHEAD_RECORDS = 2_048
 _BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembering them.
+_RECORD_US = 3  # to decode a record and prepare its lookup
 _STEP_US = 1_000  # of evaluations, between two checks of the time
 
 
@@ -91,17 +92,17 @@ class SelectorScan:
             budget.spend(ROW_US)
             return
         row_id, selector, until_us = head[2], self._selector, budget.spent_us + _STEP_US
-        row, count = available.rows[row_id], max(1, _STEP_US // selector.cost_us)
+        row, cost_us = available.rows[row_id], _RECORD_US + selector.cost_us
         deliveries = row.history.delivery_count + 1
         examined = found = 0
-        offered = lowest(self.unexamined.visible(row_id), count)
+        offered = lowest(self.unexamined.visible(row_id), max(1, _STEP_US // cost_us))
         for stored, bits in reader.split(row.base_offset, offered):
             records, shift = reader.records(stored), row.base_offset - stored.base_offset
             for place in offsets_of(shift, bits):
                 if selector.matches(selector_lookup(records[place], deliveries)):
                     found |= 1 << place - shift
             examined |= bits
-            budget.spend(selector.cost_us * bits.bit_count())
+            budget.spend(cost_us * bits.bit_count())
             if budget.spent_us >= until_us:
                 break
         self.unexamined.discard(row_id, examined)

@@ -58,7 +58,7 @@ class Targeting:
     ) -> None:
         self.scans: OrderedDict[_ScanKey, SelectorScan] = OrderedDict()
         self.groups: MessageGroups | None = None
-        self.is_searching = False  # A scan has more to do.
+        self.is_searching = False  # The latest turn ran out of time before it had seen all records.
         self._queue = queue
         self._reader = reader
         self._has_groups = has_groups
@@ -183,6 +183,9 @@ class Targeting:
 
     def begin_turn(self) -> None:
         """Finds the scans that run, and forgets those that nobody has used for long."""
+        self.is_searching = False
+        if not self.scans:
+            return
         now, self._running = asyncio.get_running_loop().time(), []
         self._reader.budget.spend(len(self.scans))
         for key, scan in list(self.scans.items()):
@@ -190,7 +193,9 @@ class Targeting:
                 self._running.append(scan)
             elif now >= scan.used_at + _KEPT_S:
                 del self.scans[key]
-        if not self.is_in_use:
+        if self.is_selecting:
+            self._backlog.classifier.require(self._reader.store.machine.stable_offset)
+        elif not self.is_in_use:
             self._backlog.publish_to(None, None)
             self.follow(self._backlog)
 
@@ -211,7 +216,8 @@ class Targeting:
         self.is_searching = bool(busy)
 
     def lease(self, leases: LeaseBuilder, lease_ready: Callable[[], bool]) -> bool:
-        """Serves the consumers by priority and in turns. Returns whether it ran out of time.
+        """Serves the consumers by priority and in turns. Returns whether it has parked records,
+        which their own consumers may take in another turn.
 
         `lease_ready` serves the selector's current consumer in a queue without groups, and returns
         whether it may be called again.
@@ -232,7 +238,8 @@ class Targeting:
             if other is None and not turns:
                 break
             if not has_time():
-                return True
+                self.is_searching = True
+                return False
             if other is None or (turns and turns[0][:2] <= (-other.priority, other.served_at)):
                 one = heappop(turns)[-1]
                 if one.records_left > 0 and self._serve(one, leases, shares):
@@ -244,7 +251,7 @@ class Targeting:
                     self._available.take(taken.source, taken.bits)
             else:
                 serves_others = self._serve(other, leases, shares)
-        return groups is not None and groups.parkings != parkings  # for their own consumers
+        return groups is not None and groups.parkings != parkings
 
     def end_turn(self, *, is_partial: bool, has_capacity: bool) -> None:
         """Tells the consumers whether records wait for them. A pull also waits for its scan."""
