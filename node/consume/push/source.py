@@ -115,5 +115,8 @@ class MessageSource(Protocol):
         taken effect. Raises RequestRefused with LEASE_LOST if they have returned to their queue.
         """
 
+    async def quiesce(self) -> None:
+        """Returns when others can receive all that no consumer of this source has got."""
+
     async def flush(self) -> None:
         """Returns when earlier calls of `settle` and `detach` are in effect on all nodes."""

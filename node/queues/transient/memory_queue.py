@@ -288,6 +288,9 @@ class InMemoryQueue:
         """Takes no part in the transaction, whose caller settles these after the commit."""
         return nullcontext()
 
+    async def quiesce(self) -> None:
+        """Has nothing to do, because nothing is leased ahead."""
+
     async def flush(self) -> None:
         if self.is_closed and not self.target.is_mailbox:
             await self._host.await_removals()

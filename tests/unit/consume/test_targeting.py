@@ -171,6 +171,17 @@ async def test_selectors_are_limited_and_unused_ones_make_room(tmp_path, monkeyp
     assert refusal("a = 1", limits) is None
 
 
+async def test_only_long_scans_outlive_their_consumers(tmp_path) -> None:
+    queue = TargetedQueue(tmp_path)
+    for records, kept in ((10, 0), (2_000, 1)):
+        queue.produce([colored("blue")] * records)
+        queue.join("red", RED)
+        assert await queue.serve(red=1) == {}
+        queue.leave("red")
+        await queue.serve()
+        assert len(queue.scheduler.targeting.scans) == kept
+
+
 async def test_new_groups_are_spread_over_consumers_with_large_windows(tmp_path) -> None:
     queue = TargetedQueue(tmp_path, message_groups=True)
     queue.produce([Record(key=b"%d" % (n % 9)) for n in range(900)])

@@ -72,6 +72,14 @@ class ConsumerSelector:
         """How many records the consumers could be granted now."""
         return sum(consumer.records_left for consumer in self)
 
+    def credit_up_to(self, records: int) -> int:
+        """Returns `min(records, credit)`, and visits only as many consumers as that takes."""
+        credit = 0
+        for consumer in self:
+            if (credit := credit + consumer.records_left) >= records:
+                return records
+        return min(records, credit)
+
     @property
     def weight(self) -> int:
         """The sum of the consumers' weights."""

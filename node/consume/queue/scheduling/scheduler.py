@@ -180,7 +180,7 @@ class LeaseScheduler:
         backlog.oversized.offer(consumers)
         leases, plan.granted_before = None, consumers.granted_records
         if self._promised:
-            self._promised = min(self._promised, consumers.credit)
+            self._promised = consumers.credit_up_to(self._promised)
         try:
             is_synced = backlog.sync_from_state(
                 now_ms, settled, can_promote=self._can_promote(), returning=returning
@@ -192,7 +192,7 @@ class LeaseScheduler:
                 for row_id, bits in late_acks.items():
                     backlog.withhold(row_id, bits)
                 if settings.rules is not None and (due := backlog.delay.take_newly_due()):
-                    self._promised = min(self._promised + due, consumers.credit)
+                    self._promised = consumers.credit_up_to(self._promised + due)
                 if targeting.is_selecting:
                     targeting.search()
                 leases = self._lease_builder(consumers, settings, index, self._available_records())
@@ -256,7 +256,7 @@ class LeaseScheduler:
         """Returns the leases to attach to an Append that is about to be proposed at `index`."""
         appends, budget = self._appends, self._reader.budget
         if settings.rules is not None and needs_classification(append.features, settings):
-            self._promised = min(self._promised + append.record_count, consumers.credit)
+            self._promised = consumers.credit_up_to(self._promised + append.record_count)
         if needs_classification(0, settings) or self.targeting.needs_turns:
             appends.is_caught_up = False
             return []

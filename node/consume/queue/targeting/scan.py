@@ -39,7 +39,7 @@ class SelectorScan:
         self.restart(available)
 
     def restart(self, available: AvailableRows) -> None:
-        self.position = 0
+        self.position = self.evaluations = 0
         self.matches = Lane(available, self._mask)
         self.unexamined = Lane(available)
         self._available = available
@@ -105,6 +105,7 @@ class SelectorScan:
             budget.spend(cost_us * bits.bit_count())
             if budget.spent_us >= until_us:
                 break
+        self.evaluations += examined.bit_count()
         self.unexamined.discard(row_id, examined)
         if found:
             self.matches.add(row_id, found)

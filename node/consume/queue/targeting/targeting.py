@@ -35,6 +35,8 @@ from node.storage.record_index import RecordRow
 SELECTORS_MAX = 1_024
 # Pulls and short-lived consumers come back, so an unused scan goes on and is then kept a while.
 _RUNS_ON_S, _KEPT_S = 5.0, 60.0
+# Selectors for one reply never come back, so only a few scans are kept, and no short ones.
+_KEPT_MAX, _KEPT_EVALUATIONS_MIN = 64, 1_000
 
 _ScanKey = tuple[str, ReceiveLimits]
 
@@ -67,6 +69,7 @@ class Targeting:
         self._scan_of: dict[int, SelectorScan] = {}  # by session
         self._offered: dict[AttachedConsumer, None] = {}
         self._running: list[SelectorScan] = []  # in this turn
+        self._scanned_at: float | None = None  # None while no scan needs the available records
         self.follow(backlog)
 
     def follow(self, backlog: BacklogIndex) -> None:
@@ -85,12 +88,12 @@ class Targeting:
                 is_owner=self._is_owner,
                 selected=self._selected,
             )
-        if self._has_groups or self.scans:
+        if self.is_in_use:
             backlog.publish_to(available, self.groups)
 
     @property
     def is_in_use(self) -> bool:
-        return self._has_groups or bool(self.scans)
+        return self._has_groups or self._scanned_at is not None
 
     @property
     def is_selecting(self) -> bool:
@@ -161,6 +164,7 @@ class Targeting:
         if (scan := self.scans.get((selector, limits))) is None:
             scan = SelectorScan(selector, self._available, self._unparked)
             self.scans[selector, limits] = scan
+            self._scanned_at = asyncio.get_running_loop().time()
             self._backlog.publish_to(self._available, self.groups)
         return scan
 
@@ -184,18 +188,26 @@ class Targeting:
     def begin_turn(self) -> None:
         """Finds the scans that run, and forgets those that nobody has used for long."""
         self.is_searching = False
-        if not self.scans:
+        if self._scanned_at is None:
             return
-        now, self._running = asyncio.get_running_loop().time(), []
+        now, self._running, kept = asyncio.get_running_loop().time(), [], 0
         self._reader.budget.spend(len(self.scans))
-        for key, scan in list(self.scans.items()):
-            if scan.consumers or scan.callers or now < scan.used_at + _RUNS_ON_S:
+        for key, scan in list(reversed(self.scans.items())):
+            if scan.consumers or scan.callers:
                 self._running.append(scan)
-            elif now >= scan.used_at + _KEPT_S:
+                self._scanned_at = now
+                continue
+            is_worth_keeping = scan.evaluations >= _KEPT_EVALUATIONS_MIN and kept < _KEPT_MAX
+            if not is_worth_keeping or now >= scan.used_at + _KEPT_S:
                 del self.scans[key]
+                continue
+            kept += 1
+            if now < scan.used_at + _RUNS_ON_S and scan.has_work:
+                self._running.append(scan)
         if self.is_selecting:
             self._backlog.classifier.require(self._reader.store.machine.stable_offset)
-        elif not self.is_in_use:
+        elif not (self.scans or self._has_groups) and now >= self._scanned_at + _KEPT_S:
+            self._scanned_at = None
             self._backlog.publish_to(None, None)
             self.follow(self._backlog)
 
