@@ -256,13 +256,7 @@ class Services:
         options: SecurityOptions,
     ) -> BrokerApi:
         wall_ms = cluster.time.now_ms
-        authenticator = Authenticator(access, options, wall_ms=wall_ms, tasks=self._tasks)
-        admission = Admission(
-            access, options, authenticator=authenticator, audit=self._audit, counters=counters
-        )
-        logins = LoginStore(cluster, authenticator.why_invalid)
-        if admission.is_enabled:
-            self._start_access_control(cluster, admission, authenticator, logins)
+        admission, logins = self._access_control(cluster, access, counters, options)
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
         readers = TopicReaders(self._reading, router.catalog, wall_ms, self._tasks)
@@ -327,6 +321,23 @@ class Services:
         )
         self._timer = ScheduleTimer(cluster, router, service, rounds, counters, self._tasks)
         return ScheduleApi(service, admission, usage)
+
+    def _access_control(
+        self,
+        cluster: Cluster,
+        access: CatalogAccess,
+        counters: NodeCounters,
+        options: SecurityOptions,
+    ) -> tuple[Admission, LoginStore]:
+        wall_ms = cluster.time.now_ms
+        authenticator = Authenticator(access, options, wall_ms=wall_ms, tasks=self._tasks)
+        admission = Admission(
+            access, options, authenticator=authenticator, audit=self._audit, counters=counters
+        )
+        logins = LoginStore(cluster, authenticator.why_invalid)
+        if admission.is_enabled:
+            self._start_access_control(cluster, admission, authenticator, logins)
+        return admission, logins
 
     def _start_access_control(
         self,

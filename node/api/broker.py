@@ -108,6 +108,17 @@ class BrokerApi:
         self.transactions = TransactionApi(transactions, routing, self._ack_rule, admission, usage)
         self.schedules = schedules
         self.callers = CallerApi(admission, logins)
+        self._add_producer_calls(produce, unary, producers, usage)
+        self._add_consumer_calls(consume, admission)
+
+    def _add_producer_calls(
+        self,
+        produce: ProduceService,
+        unary: UnaryProduce,
+        producers: ProducerService,
+        usage: NamespaceUsage,
+    ) -> None:
+        admission = self._admission
         ownership = ProducerOwnership(producers, admission)
         publishing = PublishApi(produce, unary, admission, ownership, usage)
         self.publish = publishing.publish
@@ -119,7 +130,6 @@ class BrokerApi:
             AccessRule(None, "name"),
             ownership.name_rule,
         )
-        self._add_consumer_calls(consume, admission)
 
     def _add_consumer_calls(self, consume: ConsumeService, admission: Admission) -> None:
         self._pull = admission.download("Pull", self._pull_listed, _CONSUME, own_session)

@@ -168,8 +168,8 @@ def _in_words(timing: pb.ScheduleTiming) -> str:
         parts.append(f"{timing.cron} {timing.time_zone or 'UTC'}")
     if timing.delay_ms:
         parts.append(f"after {shown_duration(timing.delay_ms, is_exact=True)}")
-    if timing.repeat:
+    if timing.repeat or timing.endless:
         parts.append(f"every {shown_duration(timing.period_ms, is_exact=True)}")
-    if timing.repeat > 0:
+    if timing.repeat:
         parts.append(f"{timing.repeat + 1} times")
     return ", ".join(parts) or "once"

@@ -25,8 +25,10 @@ def first_progress(timing: ScheduleTiming, now_ms: int) -> ScheduleProgress:
     check_within("timing.delay_ms", timing.delay_ms, 0, INTERVAL_MS_MAX)
     check_within("timing.period_ms", timing.period_ms, 0, INTERVAL_MS_MAX)
     check_within("timing.catch_up_ms", timing.catch_up_ms, 0, INTERVAL_MS_MAX)
-    check_within("timing.repeat", timing.repeat, ENDLESS, REPEAT_MAX)
-    if timing.period_ms < PERIOD_MS_MIN and not 0 <= timing.repeat <= RAPID_REPEAT_MAX:
+    check_within("timing.repeat", timing.repeat, 0, REPEAT_MAX)
+    if timing.endless and timing.repeat:
+        raise bad_request("timing.repeat", "cannot be combined with endless")
+    if timing.period_ms < PERIOD_MS_MIN and (timing.endless or timing.repeat > RAPID_REPEAT_MAX):
         text = f"must be at least {PERIOD_MS_MIN} for more than {RAPID_REPEAT_MAX} repeats"
         raise bad_request("timing.period_ms", text)
     if timing.time_zone and not timing.cron:
@@ -139,7 +141,7 @@ class Timeline:
         at_ms, progress.next_series_at_ms = progress.next_series_at_ms, 0
         if len(progress.series) == SERIES_MAX:
             del progress.series[0]
-        progress.series.add(next_at_ms=at_ms, repeat=timing.repeat)
+        progress.series.add(next_at_ms=at_ms, repeat=ENDLESS if timing.endless else timing.repeat)
         if timing.cron:
             self._plan_series(after_ms=at_ms - timing.delay_ms)
 

@@ -9,8 +9,6 @@ from quorumq.records import Headers, encoded_header, header_pairs
 from quorumq.v1 import records_pb2
 from quorumq.v1 import schedules_pb2 as pb
 
-_ENDLESS = -1
-
 
 @methods_name_arguments
 class Schedules(ServiceCalls):
@@ -44,6 +42,8 @@ class Schedules(ServiceCalls):
         """
         if (topic is None) == (queue is None):
             raise ValueError("give exactly one of topic and queue")
+        if repeat is not None and repeat < 0:
+            raise ValueError(f"repeat is {repeat}; use None to repeat without end")
         if period_ms is None and repeat:
             raise ValueError("repeat needs period_ms")
         if schedule_id == "":
@@ -51,7 +51,8 @@ class Schedules(ServiceCalls):
         timing = pb.ScheduleTiming(
             delay_ms=milliseconds("delay_ms", delay_ms),
             period_ms=milliseconds("period_ms", period_ms),
-            repeat=_ENDLESS if repeat is None and period_ms is not None else repeat,
+            repeat=repeat,
+            endless=repeat is None and period_ms is not None,
             cron=cron,
             time_zone=time_zone,
             catch_up_ms=milliseconds("catch_up_ms", catch_up_ms),

@@ -61,7 +61,7 @@ async def test_who_may_create_see_read_and_cancel(s):
 @secured
 async def test_occurrences_need_the_rights_and_quota_of_the_creator(s):
     owner = await s.user("owner", "produce shop/jobs")
-    await create(s, owner, record={"value": bytes(1_000)}, period_ms=500, repeat=-1)
+    await create(s, owner, record={"value": bytes(1_000)}, period_ms=500, endless=True)
     await s.revoke("owner", "produce shop/jobs")
     before = await blocked_by(s, errors.REASON_PERMISSION_DENIED)
     await asyncio.sleep(2)

@@ -36,7 +36,7 @@ def offsets(line, count):
         ({"delay_ms": 5, "period_ms": 7}, [5]),
         ({"delay_ms": 5, "period_ms": 7, "repeat": 2}, [5, 12, 19]),
         ({"repeat": 2}, [0, 0, 0]),
-        ({"period_ms": 100, "repeat": -1}, [0, 100, 200, 300, 400]),
+        ({"period_ms": 100, "endless": True}, [0, 100, 200, 300, 400]),
         ({"cron": "*/2 * * * *"}, [90_000 + 2 * MINUTE * n for n in range(5)]),
         (
             {"cron": "* * * * *", "delay_ms": 1, "period_ms": 2, "repeat": 1},
@@ -77,8 +77,8 @@ def test_the_next_match(expression, zone, after, expected):
         ({"delay_ms": -1}, "delay_ms"),
         ({"delay_ms": 1 << 60}, "delay_ms"),
         ({"catch_up_ms": -1}, "catch_up_ms"),
-        ({"period_ms": 100, "repeat": -2}, "repeat"),
-        ({"period_ms": 99, "repeat": -1}, "at least 100"),
+        ({"period_ms": 100, "repeat": 2, "endless": True}, "repeat"),
+        ({"period_ms": 99, "endless": True}, "at least 100"),
         ({"period_ms": 99, "repeat": 1_001}, "at least 100"),
         ({"cron": "* * * * * *"}, "five fields"),
         ({"cron": "60 * * * *"}, "bad minute"),
@@ -133,13 +133,13 @@ def test_skipping_agrees_with_a_list_of_all_occurrences():
 
 
 def test_years_of_a_short_period_are_skipped_in_one_step():
-    line = timeline(period_ms=100, repeat=-1)
+    line = timeline(period_ms=100, endless=True)
     line.plan(START + 1_000 * DAY)
     assert line.take() == (999 * DAY // 100 + 1, START + 999 * DAY)
 
 
 def test_the_oldest_of_too_many_series_ends():
-    line = timeline(cron="* * * * *", period_ms=DAY, repeat=-1)
+    line = timeline(cron="* * * * *", period_ms=DAY, endless=True)
     offsets(line, SERIES_MAX + 1)
     assert len(line.progress.series) == SERIES_MAX
     assert line.progress.series[0].next_at_ms == START + 90_000 + DAY

@@ -27,8 +27,8 @@ function timingInWords({ timing }) {
     ? [
         timing.cron && `${timing.cron} ${timing.time_zone || "UTC"}`,
         timing.delay_ms && `after ${duration(timing.delay_ms)}`,
-        timing.repeat && `every ${duration(timing.period_ms)}`,
-        timing.repeat > 0 && `${count(timing.repeat + 1)} times`,
+        (timing.repeat || timing.endless) && `every ${duration(timing.period_ms)}`,
+        timing.repeat && `${count(timing.repeat + 1)} times`,
       ]
     : [];
   return parts.filter(Boolean).join(", ") || "once";
