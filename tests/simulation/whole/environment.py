@@ -12,10 +12,11 @@ import pytest
 from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
 from tests.simulation.broker_faults import Faults
 from tests.simulation.kafka.harness import KafkaCluster, KafkaNode
+from tests.simulation.openwire.harness import OpenWireNode
 from tests.simulation.redis.harness import RedisNode
 
 
-class WholeNode(AmqpNode, KafkaNode, RedisNode):
+class WholeNode(AmqpNode, KafkaNode, OpenWireNode, RedisNode):
     """Serves every protocol."""
 
     def __init__(self, cluster, node_id):
