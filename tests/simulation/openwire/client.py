@@ -166,6 +166,8 @@ class JmsClient:
 
     async def open(self, offer=None, **fields):
         self.write(encode_frame(offer or wire_format()))
+        if fields.get("is_fault_tolerant"):
+            self.write(encode_frame(c.ConnectionControl(is_fault_tolerant=True)))
         fields.setdefault("client_id", "ID:host-1-1700000000000-0:1")
         await self.call(c.OpenConnection(self.id, **fields))
 

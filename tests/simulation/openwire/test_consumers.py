@@ -28,7 +28,8 @@ def test_acknowledgements_settle_their_range_and_widen_the_window():
         client = await cluster.connect()
         await client.send(QUEUE, *"abcdefghijk")
         consumer = await client.consume(QUEUE, 4)
-        assert texts(got := await consumer.rest()) == "abcd"
+        got = await consumer.rest()
+        assert texts(got) == "abcd"
         consumer.ack(got[:2], c.AckType.DELIVERED)
         consumer.ack(got[:2], c.AckType.REDELIVERED)
         got += await consumer.rest()
@@ -125,7 +126,8 @@ def test_a_browser_ends_with_an_empty_dispatch_and_takes_nothing():
         for number, text in enumerate("abcd"):
             await client.send(QUEUE, text, properties={"n": number})
         browser = await client.consume(QUEUE, 2, is_browser=True, selector="n <> 1")
-        assert texts(got := await browser.rest()) == "ac"
+        got = await browser.rest()
+        assert texts(got) == "ac"
         transaction, _ = client.begin()
         browser.ack(got, transaction=transaction)
         last, end = await browser.rest()

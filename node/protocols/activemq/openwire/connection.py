@@ -144,6 +144,8 @@ class OpenWireConnection(ClientConnection):
                 self.output.send(_KEEP_ALIVE)
         elif isinstance(command, c.Response):
             pass  # A client that fails over sends one in place of some unanswered commands.
+        elif isinstance(command, c.ConnectionControl):
+            self.answer(asked)  # A client that fails over sends one before its ConnectionInfo.
         elif isinstance(command, c.ShutdownInfo):
             self._begin_closing()
         elif isinstance(command, c.BrokerInfo):

@@ -62,9 +62,7 @@ class Conversation:
             self.consuming.control(command)
         elif isinstance(command, c.RemoveInfo):
             self._remove(command)
-        elif not isinstance(
-            command, c.SessionInfo | c.ConnectionControl | c.ControlCommand | c.FlushCommand
-        ):
+        elif not isinstance(command, c.SessionInfo | c.ControlCommand | c.FlushCommand):
             raise illegal_state(f"a client must not send {type(command).__name__}")
 
     def _remove(self, command: c.RemoveInfo) -> None:
