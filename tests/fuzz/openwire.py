@@ -120,6 +120,7 @@ class _Loopback:
             close=lambda **_: self._receivers.remove(receiver),
             wake=self._nothing,
             drain=self._wait,
+            withdraw=self._wait,
             **dict.fromkeys(("acknowledge", "poison", "expire"), lambda *_, **__: 1),
         )
 

@@ -14,9 +14,10 @@ from tests.simulation.broker_faults import Faults
 from tests.simulation.kafka.harness import KafkaCluster, KafkaNode
 from tests.simulation.openwire.harness import OpenWireNode
 from tests.simulation.redis.harness import RedisNode
+from tests.simulation.stomp.harness import StompNode
 
 
-class WholeNode(AmqpNode, KafkaNode, OpenWireNode, RedisNode):
+class WholeNode(AmqpNode, KafkaNode, OpenWireNode, RedisNode, StompNode):
     """Serves every protocol."""
 
     def __init__(self, cluster, node_id):

@@ -74,7 +74,8 @@ class WireConsumer:
         except Exception as failure:
             self._link.fail(None, error_of(failure))
         if self._is_pulling:
-            self._is_pulling, self._pull_timeout = False, None
+            self._is_pulling = False
+            await self.subscription.withdraw()
             self._dispatch_nothing()
 
     def _end_pull(self) -> None:
