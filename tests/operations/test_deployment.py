@@ -191,7 +191,8 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls,
         assert network.call(amqp_product, ("127.0.0.1", 5673)) == "quorumq"
         login = b"CONNECT\naccept-version:1.2\nhost:localhost\n\n\0"
         assert network.call(first_reply, ("127.0.0.1", 61623), login).startswith(b"CONNECTED\n")
-        assert b"ActiveMQ" in network.call(first_reply, ("127.0.0.1", 61626), b"")
+        wire_format = b"\0\0\0\x0e\x01ActiveMQ\0\0\0\x0c\0"  # version 12, without options
+        assert b"ActiveMQ" in network.call(first_reply, ("127.0.0.1", 61626), wire_format)
     assert "Uid:\t10001\t" in Path(f"/proc/{nodes['node-1'].process.pid}/status").read_text()
     assert nodes["node-1"].stop(40) == 0
     assert round_trip(host)[0] == 90
