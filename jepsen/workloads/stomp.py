@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import count
+from itertools import count, cycle
 from random import Random
 from time import monotonic
 from typing import Any
@@ -27,7 +27,7 @@ ROUTES = {ORDERS: (ORDERS,), BACKLOG: (BACKLOG,), FORWARDED: (FORWARDED,), EVENT
 # The backlog and the second durable subscription wait for the drain.
 CONSUMED = (ORDERS, ORDERS, FORWARDED, FORWARDED, DURABLE[0])
 SENDERS, BATCH_MAX, SEND_SHARE = 4, 8, 0.1
-# Some connections use no transactions, so that a fault finds plain frames in flight.
+# Every other connection uses no transactions, so that a fault finds plain frames in flight.
 ENDINGS: tuple[tuple[str | None, ...], ...] = ((None,), (None, COMMIT, COMMIT, ABORT))
 PREFETCHES = (5, 50, 1_000)
 LIFE_S = (1.0, 6.0)  # of a connection
@@ -49,6 +49,7 @@ class StompWorkload(Workload):
     ) -> None:
         super().__init__(cluster, recorder, random, options)
         self._values, self._indexes = count(), count()
+        self._endings = cycle(ENDINGS)
         self._ledger = StompLedger()
         self._is_drained = False
         self._quiet_since = 0.0
@@ -119,7 +120,7 @@ class StompWorkload(Workload):
         record("ok")
 
     async def _send(self, process: int, link: StompLink) -> None:
-        ends_at, endings = monotonic() + self.random.uniform(*LIFE_S), self.random.choice(ENDINGS)
+        ends_at, endings = monotonic() + self.random.uniform(*LIFE_S), next(self._endings)
         async for _ in self.pace(round(SENDERS / SEND_SHARE)):
             if monotonic() > ends_at:
                 return
@@ -153,7 +154,7 @@ class StompWorkload(Workload):
     async def _consume(self, inbox: str, process: int, link: StompLink) -> None:
         """Ends by closing the socket, usually while it holds messages."""
         await self._subscribe(inbox, self.random.choice(PREFETCHES), process, link)
-        ends_at, endings = monotonic() + self.random.uniform(*LIFE_S), self.random.choice(ENDINGS)
+        ends_at, endings = monotonic() + self.random.uniform(*LIFE_S), next(self._endings)
         held: list[StompFrame] = []
         while True:
             held += await self._receive(inbox, process, link)
