@@ -43,6 +43,8 @@ async def test_each_occurrence_is_a_message_of_its_own(cluster):
     assert len({one.message.message_id for one in await consumer.take(3)}) == 3
     await asyncio.sleep(3)
     assert consumer.received == []
+    await jms.send("q", "tick", properties={**timing, "AMQ_SCHEDULED_REPEAT": "-1"})
+    await consumer.take(5)
     with fails(Problem.INVALID_MESSAGE):
         await jms.send("q", "x", properties={"AMQ_SCHEDULED_DELAY": "soon"})
     with fails(Problem.INVALID_MESSAGE):

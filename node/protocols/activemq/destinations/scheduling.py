@@ -43,7 +43,7 @@ def scheduled_copy(message: Message, copy: Copy, place: int) -> Record | CreateS
     job_id = short_id(f"{message.message_id}/{place}" if place else message.message_id)
     message = replace(message, properties={**message.properties, JOB_ID: job_id})
     ttl_ms = message.expires_at_ms - message.timestamp_ms if message.timestamp_ms else 0
-    is_once = not (timing.cron or timing.repeat)
+    is_once = not (timing.cron or timing.repeat or timing.endless)
     if is_once and timing.delay_ms <= TTL_MS_MAX and (copy.queue or not timing.delay_ms):
         if ttl_ms > 0:  # The time to live begins when the message is due.
             message.timestamp_ms += timing.delay_ms
@@ -81,12 +81,16 @@ def integer_property(message: Message, name: str) -> int | None:
 
 def _timing(message: Message) -> ScheduleTiming:
     delay_ms, period_ms = (max(0, integer_property(message, name) or 0) for name in (DELAY, PERIOD))
-    repeat = max(-1, integer_property(message, REPEAT) or 0)
+    repeat = integer_property(message, REPEAT) or 0
     cron = _standard_cron(str(message.properties.get(CRON) or ""))
     if cron and not repeat:
         return ScheduleTiming(cron=cron)
     return ScheduleTiming(
-        delay_ms=delay_ms or period_ms, period_ms=period_ms, repeat=repeat, cron=cron
+        delay_ms=delay_ms or period_ms,
+        period_ms=period_ms,
+        repeat=max(0, repeat),
+        endless=repeat < 0,
+        cron=cron,
     )
 
 
