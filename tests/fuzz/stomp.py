@@ -84,8 +84,6 @@ class _Echo:
     It accepts everything, and delivers each message to all subscribers.
     """
 
-    unacknowledged = 0
-
     def __init__(self) -> None:
         self._receivers: list[Receiver] = []
 
@@ -104,7 +102,7 @@ class _Echo:
         if options.is_browser:
             receiver.browsed()
         methods = ("wake", "close", "tag_of", "acknowledge", "poison", "release")
-        return SimpleNamespace(**dict.fromkeys(methods, self._one))
+        return SimpleNamespace(unacknowledged=1, **dict.fromkeys(methods, self._one))
 
     def _one(self, *_: object, **__: object) -> int:
         return 1

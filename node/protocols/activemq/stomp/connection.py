@@ -48,7 +48,7 @@ _QUIET_S = 0.05
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a frame that waits, to notice a disconnect.
 _TRANSPORT_BYTES_HIGH = 16 << 10
 _STEPS_PER_TURN = 512
-_HEADERS_PER_STEP = 8
+_HEADERS_PER_STEP, _SEARCHED_PER_STEP = 8, 512
 SHUTDOWN = "the node is shutting down"
 
 
@@ -257,6 +257,9 @@ class StompConnection(ClientConnection):
                     self._await(frame, answer, blocking), name="frame"
                 )
                 self._blocking.add_done_callback(partial(self._unblock, frame.size, blocking))
+        if self._session is not None:
+            searched, self._session.searched = self._session.searched, 0
+            self._steps_left -= searched // _SEARCHED_PER_STEP
         self._release_reservation()
         if frame.command == "DISCONNECT":
             self._end_input()

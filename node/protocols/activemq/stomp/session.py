@@ -39,6 +39,8 @@ class Session:
     ) -> None:
         self.client = client
         self.client_id = ""
+        # Before 1.2, an ACK has to be searched for. This bounds how many items that has examined.
+        self.searched = 0
         self._connection = connection
         self._connection_id = connection_id
         self._wall_ms = wall_ms
@@ -181,7 +183,9 @@ class Session:
         if version is Version.V1_1:
             frame.require("subscription")
         for consumer in self._consumers.values():
+            self.searched += 1
             if wanted in (None, consumer.subscription_id):
+                self.searched += consumer.subscription.unacknowledged
                 tag = consumer.subscription.tag_of(message_id)
                 if tag is not None:
                     return consumer, tag
