@@ -52,6 +52,8 @@ class ScheduleService:
         self._objects = objects
         self._random = random
         self._wall_ms = wall_ms
+        # By principal: before this version of the catalog, no limit can have been reached.
+        self._has_room_until: dict[str | None, int] = {}
 
     async def create(
         self,
@@ -171,6 +173,10 @@ class ScheduleService:
 
     def _check_room(self, stored: StoredSchedule, principal: str | None) -> None:
         """Simultaneous calls can exceed these limits, but not those on all catalog objects."""
+        version = self._router.catalog.version
+        if version < self._has_room_until.get(principal, 0):
+            return
+        spare = SCHEDULES_MAX
         running = [one for one in self.directory.all().values() if one.next_at_ms]
         scopes = [("the cluster", "", 1, running)]
         if principal is not None:
@@ -178,10 +184,20 @@ class ScheduleService:
             scopes.append((principal, "_per_principal", 2, own))
         for owner, suffix, divisor, counted in scopes:
             size = stored.ByteSize() + sum(len(one.row.value) for one in counted)
-            for name, unit, used, limit in (
-                ("schedules", "schedules", len(counted) + 1, SCHEDULES_MAX // divisor),
-                ("schedule_bytes", "bytes of schedules", size, SCHEDULES_BYTES_MAX // divisor),
+            for name, unit, used, limit, step in (
+                ("schedules", "schedules", len(counted) + 1, SCHEDULES_MAX // divisor, 1),
+                (
+                    "schedule_bytes",
+                    "bytes of schedules",
+                    size,
+                    SCHEDULES_BYTES_MAX // divisor,
+                    OBJECT_BYTES_MAX,
+                ),
             ):
                 if used > limit:
                     text = f"{owner} may have {limit} {unit}: cancel some"
                     raise RequestRefused("QUOTA", text, limit=(name + suffix, limit))
+                spare = min(spare, (limit - used) // step)
+        # Each version adds at most one schedule, so most calls need not count them all.
+        known = {name: until for name, until in self._has_room_until.items() if until > version}
+        self._has_room_until = known | {principal: version + spare}

@@ -145,9 +145,10 @@ async def test_bad_requests_and_limits_are_refused(cluster, client):
     ):
         with refused(reason):
             await create(**fields)
-    with patch.object(service, "SCHEDULES_MAX", 1):
-        await create(topic="t")
-        with refused("QUOTA", "may have 1 schedules"):
+    with patch.object(service, "SCHEDULES_MAX", 4):
+        for _ in range(4):
+            await create(topic="t")
+        with refused("QUOTA", "may have 4 schedules"):
             await create(topic="t")
 
 
