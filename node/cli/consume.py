@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from typing import Any
 
 import click
 
@@ -79,10 +80,8 @@ def command(
     concurrency: int,
     count: int | None,
     idle_s: float | None,
-    priority: int,
-    name: str,
-    selector: str,
     value_only: bool,
+    **consumer_options: Any,
 ) -> None:
     """Consume records from a subscription until interrupted.
 
@@ -111,12 +110,10 @@ def command(
             topic,
             subscription,
             window_records=window,
-            priority=priority,
-            name=name,
-            selector=selector,
             max_processing_ms=_PROCESSING_MS_MAX,
             max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings.timeout_s * 1000),
+            **consumer_options,
         )
         async with consumer:
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, consumer.stop)
