@@ -25,10 +25,11 @@ type ScheduleTiming struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DelayMs       int64                  `protobuf:"varint,1,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	PeriodMs      int64                  `protobuf:"varint,2,opt,name=period_ms,json=periodMs,proto3" json:"period_ms,omitempty"`
-	Repeat        int64                  `protobuf:"varint,3,opt,name=repeat,proto3" json:"repeat,omitempty"`
+	Repeat        uint64                 `protobuf:"varint,3,opt,name=repeat,proto3" json:"repeat,omitempty"`
 	Cron          string                 `protobuf:"bytes,4,opt,name=cron,proto3" json:"cron,omitempty"`
 	TimeZone      string                 `protobuf:"bytes,5,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
 	CatchUpMs     *int64                 `protobuf:"varint,6,opt,name=catch_up_ms,json=catchUpMs,proto3,oneof" json:"catch_up_ms,omitempty"`
+	Endless       bool                   `protobuf:"varint,7,opt,name=endless,proto3" json:"endless,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -77,7 +78,7 @@ func (x *ScheduleTiming) GetPeriodMs() int64 {
 	return 0
 }
 
-func (x *ScheduleTiming) GetRepeat() int64 {
+func (x *ScheduleTiming) GetRepeat() uint64 {
 	if x != nil {
 		return x.Repeat
 	}
@@ -103,6 +104,13 @@ func (x *ScheduleTiming) GetCatchUpMs() int64 {
 		return *x.CatchUpMs
 	}
 	return 0
+}
+
+func (x *ScheduleTiming) GetEndless() bool {
+	if x != nil {
+		return x.Endless
+	}
+	return false
 }
 
 type CreateScheduleRequest struct {
@@ -688,14 +696,15 @@ var File_quorumq_v1_schedules_proto protoreflect.FileDescriptor
 const file_quorumq_v1_schedules_proto_rawDesc = "" +
 	"\n" +
 	"\x1aquorumq/v1/schedules.proto\x12\n" +
-	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x18quorumq/v1/records.proto\"\xc6\x01\n" +
+	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x18quorumq/v1/records.proto\"\xe0\x01\n" +
 	"\x0eScheduleTiming\x12\x19\n" +
 	"\bdelay_ms\x18\x01 \x01(\x03R\adelayMs\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x03R\bperiodMs\x12\x16\n" +
-	"\x06repeat\x18\x03 \x01(\x03R\x06repeat\x12\x12\n" +
+	"\x06repeat\x18\x03 \x01(\x04R\x06repeat\x12\x12\n" +
 	"\x04cron\x18\x04 \x01(\tR\x04cron\x12\x1b\n" +
 	"\ttime_zone\x18\x05 \x01(\tR\btimeZone\x12#\n" +
-	"\vcatch_up_ms\x18\x06 \x01(\x03H\x00R\tcatchUpMs\x88\x01\x01B\x0e\n" +
+	"\vcatch_up_ms\x18\x06 \x01(\x03H\x00R\tcatchUpMs\x88\x01\x01\x12\x18\n" +
+	"\aendless\x18\a \x01(\bR\aendlessB\x0e\n" +
 	"\f_catch_up_ms\"\xf0\x01\n" +
 	"\x15CreateScheduleRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x1f\n" +
