@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from tests.simulation.destinations.harness import DLQ, fails, simulated
@@ -9,6 +11,7 @@ from tests.simulation.destinations.harness import DLQ, fails, simulated
 REPLIES = "temp-queue://ID:a:1"
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_client_id_is_unique_but_follows_its_client(cluster):
     first = await cluster.named("app", 1, connection_id="ID:a")
@@ -54,6 +57,7 @@ async def test_request_and_reply_across_nodes(cluster):
         await responder.send(REPLIES, "too late")
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_temporary_topic_copies_to_each_subscriber(cluster):
     jms, other, name = cluster.jms(1), cluster.jms(2), "temp-topic://ID:a:1"
@@ -115,6 +119,7 @@ async def test_a_failed_send_rolls_its_transaction_back(cluster):
     assert (await cluster.queue("out")).ready_messages == 0
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_transaction_whose_input_went_to_another_consumer_stores_nothing(cluster):
     jms = cluster.jms(1)

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.api.context import RequestContext
 from node.api.records import WireProtocol
 from node.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, JavaShort
@@ -166,6 +168,7 @@ async def test_a_send_that_is_repeated_on_another_node_is_stored_once(cluster):
     assert await (await cluster.jms(3).subscribe("q")).bodies(2) == ["once", "other"]
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_an_acknowledgement_after_the_loss_of_its_lease_is_not_confirmed(cluster):
     jms = cluster.jms(1)
@@ -193,6 +196,7 @@ async def test_selectors_leave_other_messages_in_the_queue(cluster):
         await jms.subscribe("q", selector="n >")
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_group_stays_with_its_consumer(cluster):
     jms = cluster.jms(3)
@@ -204,6 +208,7 @@ async def test_a_group_stays_with_its_consumer(cluster):
     assert sum(map(len, groups)) == 6
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_an_exclusive_consumer_gets_everything_until_it_leaves(cluster):
     plain = await cluster.jms(1).subscribe("q")
@@ -229,6 +234,7 @@ async def test_a_pull_ends_when_no_message_is_ready(cluster):
         assert [one.message.body for one in consumer.received] == expected
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_pull_that_got_nothing_reserves_no_later_message(cluster):
     consumers = [await cluster.jms(n).subscribe("q", credit=1) for n in (1, 2)]
@@ -258,6 +264,7 @@ async def test_a_browser_changes_nothing(cluster):
     assert (await cluster.queue("q")).ready_messages == 452
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_patterns_and_composites_follow_the_catalog(cluster):
     jms = cluster.jms(2)

@@ -85,6 +85,7 @@ def test_a_subscriber_outlasts_a_leader_and_new_partitions(seed):
     simulate(scenario, seed=seed, nodes=3)
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_pattern_gets_the_first_message_of_a_new_topic(cluster):
     jms = cluster.jms(2)
@@ -146,6 +147,7 @@ async def test_the_time_limit_of_a_topic_spares_backlogs(cluster):
     await cluster.until(lambda: machine.first_offset == 4, "the trim")
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_durable_subscription_is_resumed_replaced_and_removed(cluster):
     first = await cluster.named("app", 1)
@@ -195,6 +197,7 @@ async def test_a_durable_pattern_covers_topics_that_appear_while_it_is_away(clus
     assert [row.name for row in catalog.objects_of("queue") if "durable" in row.name] == []
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_the_queues_of_a_virtual_topic_share_its_records(cluster):
     a1, a2 = [await cluster.jms(n).subscribe("Consumer.A.VirtualTopic.t") for n in (1, 2)]
