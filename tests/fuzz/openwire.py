@@ -121,12 +121,15 @@ class _Loopback:
             wake=self._nothing,
             drain=self._wait,
             withdraw=self._wait,
-            **dict.fromkeys(("acknowledge", "poison", "expire"), lambda *_, **__: 1),
+            **dict.fromkeys(("acknowledge", "poison", "expire"), self._settle),
         )
 
     def watch_temporaries(self, listener: Callable[[Destination, bool], None]) -> object:
         listener(Destination(Kind.TEMPORARY_QUEUE, "c:1"), True)
         return self._nothing
+
+    def _settle(self, tag: int, cumulative: bool, first: int = 0, **_: object) -> int:
+        return tag - first + 1 if cumulative else 1
 
     async def _wait(self, *_: object) -> None:
         await asyncio.sleep(0.001)
@@ -176,7 +179,7 @@ def check_connection(data: bytes) -> bool:
         with suppress(TimeoutError):
             async with asyncio.timeout(60):
                 await server.tasks.join()
-                assert not (failures or bugs.buffer)
+                assert (failures, bugs.buffer) == ([], [])
                 assert (budget.receiving.total, budget.sending.total) == (0, 0)
                 return not server.counted.errors
         raise AssertionError("a task has outlived the connection")
@@ -214,6 +217,7 @@ def _scripts() -> list[list[c.WireCommand]]:
         [c.ProducerInfo(producer, queue, window_bytes=9), subscribe, text, packed, poison],
         [
             *(replace(subscribe, prefetch=0), c.MessagePull(consumer, queue, 5), text),
+            replace(ack, last=first, count=1),
             *(c.ConsumerControl(queue, consumer=consumer, prefetch=1), c.RemoveInfo(consumer, 1)),
         ],
         [

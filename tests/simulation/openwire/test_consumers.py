@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.command_codec import encode_frame
 from tests.simulation.openwire.client import Thrown, properties_of, text_of
 from tests.simulation.openwire.harness import simulate
 
@@ -44,6 +45,20 @@ def test_acknowledgements_settle_their_range_and_widen_the_window():
         consumer.close(last_delivered=got[7])
         assert await left_in(client, QUEUE) == {"a": 1, "e": 1, "h": 1, "i": 0, "j": 0, "k": 0}
         assert client.errors == []
+
+    simulate(scenario)
+
+
+def test_single_acknowledgements_in_one_read_settle_exactly_their_messages():
+    async def scenario(cluster):
+        client = await cluster.connect()
+        await client.send(QUEUE, *"abcdef")
+        consumer = await client.consume(QUEUE)
+        a, b, _, d, e, _ = await consumer.take(6)
+        commands = [consumer.ack_command([one]) for one in (a, b, d, e)]
+        commands.append(c.RemoveInfo(consumer.info.consumer, c.NONE_DELIVERED))
+        client.write(b"".join(map(encode_frame, commands)))
+        assert await left_in(client, QUEUE) == {"c": 0, "f": 0}
 
     simulate(scenario)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.errors import DestinationError
@@ -25,10 +26,16 @@ from node.protocols.activemq.openwire.errors import (
 )
 from node.protocols.activemq.openwire.held_messages import HeldMessages
 from node.protocols.activemq.openwire.link import Asked, Link, Peer
-from node.protocols.activemq.openwire.message_codec import HeadCache, read_ack, read_ack_head
+from node.protocols.activemq.openwire.message_codec import (
+    AckHead,
+    HeadCache,
+    read_ack,
+    read_ack_head,
+)
 from node.protocols.activemq.openwire.transactions import OpenTransaction, Transactions
 
 _DELIVERED, _POISON, _STANDARD, _REDELIVERED, _INDIVIDUAL, _UNMATCHED, _EXPIRED = c.AckType
+_PLAIN_TYPES = (bytes([_STANDARD]), bytes([_INDIVIDUAL]))
 _HELD_PER_WORK = 64
 
 # This holds the session's number and the consumer's.
@@ -52,6 +59,8 @@ class Consuming:
         self._advisories: dict[_Key, TemporaryAdvisories] = {}
         self._heads = HeadCache(read_ack_head)
         self._with_more_room: dict[WireConsumer, None] = {}
+        # Automatic acknowledgements come one by one. This has the last tag of each run of them.
+        self._runs: dict[WireConsumer, int] = {}
 
     async def add(self, info: c.OpenConsumer) -> None:
         """Accepts a consumer that exists, which a client repeats if it fails over meanwhile."""
@@ -100,6 +109,7 @@ class Consuming:
                 self._remove(key, last_delivered)
 
     def _remove(self, key: _Key, last_delivered: int) -> None:
+        self._settle_runs()
         if (consumer := self.consumers.pop(key, None)) is not None:
             self._with_more_room.pop(consumer, None)
             consumer.close(last_delivered)
@@ -118,6 +128,7 @@ class Consuming:
 
     def wake(self) -> None:
         """Continues the deliveries once for all the commands of a turn."""
+        self._settle_runs()
         while self._with_more_room:
             self._with_more_room.popitem()[0].subscription.wake()
 
@@ -126,6 +137,21 @@ class Consuming:
     def acknowledge(self, frame: bytes, asked: Asked) -> None:
         """Raises MalformedFrame, JmsError and DestinationError."""
         head, at = self._heads.read(frame)
+        if asked is None and head.transaction is None and frame.startswith(_PLAIN_TYPES, at):
+            consumer = self.consumers.get(_key_of(head.consumer))
+            if consumer is not None and (tag := consumer.held.remove_oldest(frame)) is not None:
+                self._runs[consumer] = tag
+                return
+        self._settle_runs()
+        self._apply(head, frame, at, asked)
+
+    def _settle_runs(self) -> None:
+        while self._runs:
+            consumer, last = self._runs.popitem()
+            consumer.subscription.acknowledge(last, cumulative=True)
+            self._with_more_room[consumer] = None
+
+    def _apply(self, head: AckHead, frame: bytes, at: int, asked: Asked) -> None:
         ack_type, first, last, count, cause = read_ack(frame, at)
         if ack_type > _EXPIRED:
             raise MalformedFrame(f"the acknowledgement type {ack_type} is unknown")
@@ -165,24 +191,20 @@ class Consuming:
         transaction: OpenTransaction | None,
         cause: str,
     ) -> int:
-        subscription, settled = consumer.subscription, 0
+        subscription, held, settled = consumer.subscription, consumer.held, 0
         self._with_more_room[consumer] = None
-        for tag in tags:
-            try:
-                if ack_type == _POISON:
-                    settled += subscription.poison(tag, transaction=transaction, cause=cause)
-                elif ack_type == _EXPIRED and transaction is None:
-                    settled += subscription.expire(tag)
+        settle: Callable[..., int] = partial(subscription.acknowledge, transaction=transaction)
+        if ack_type == _POISON:
+            settle = partial(subscription.poison, transaction=transaction, cause=cause)
+        elif ack_type == _EXPIRED and transaction is None:
+            settle = subscription.expire
+        for run in [tags] if tags and held.is_run(tags) else [[tag] for tag in tags]:
+            settled += settle(run[-1], cumulative=len(run) > 1, first=run[0])
+            for tag in run:
+                if transaction is None:
+                    held.remove(tag)
                 else:
-                    settled += subscription.acknowledge(tag, transaction=transaction)
-            except DestinationError as failure:
-                if transaction is not None:
-                    transaction.failure = failure.text
-                raise
-            if transaction is None:
-                consumer.held.remove(tag)
-            else:
-                transaction.take(consumer.held, tag)
+                    transaction.take(held, tag)
         return settled
 
     def _conclude(
@@ -199,6 +221,7 @@ class Consuming:
             self._link.run_beside(asked, self._flush)
 
     async def _flush(self) -> None:
+        self._settle_runs()
         if (waiting := self._client.flush()) is not None:
             await waiting
 

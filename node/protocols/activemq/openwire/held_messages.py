@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from itertools import chain, takewhile
 
-from node.protocols.activemq.openwire.message_codec import Mention
+from node.protocols.activemq.openwire.message_codec import Mention, ack_ending
 
 
 class HeldMessages:
@@ -41,6 +41,20 @@ class HeldMessages:
         if identity == (self.prefetched.get(tag) or self._consumed.get(tag)):
             return tag
         return None if self._tags is None else self._tags.get(identity)
+
+    def remove_oldest(self, ack: bytes) -> int | None:
+        """Returns the oldest message's tag if the frame acknowledges that message alone."""
+        if self._consumed or not self.prefetched:
+            return None
+        tag = next(iter(self.prefetched))
+        if not ack.endswith(ack_ending(tag, self.prefetched[tag])):
+            return None
+        self.remove(tag)
+        return tag
+
+    def is_run(self, tags: list[int]) -> bool:
+        """Returns whether no other held message lies between these."""
+        return len(tags) == 1 or tags == self._between(tags[0], tags[-1])
 
     def mark_consumed(self, last: int) -> None:
         """Moves the messages up to `last` out of the window."""

@@ -46,6 +46,7 @@ _PLAIN_TAIL_BYTES = 37
 _PLAIN_TAIL = Struct(">H?4xB8xB2xB17x")
 _NO_COMMAND = bytes(5)
 _AFTER_USER = bytes(19)
+_SINGLE_ACK_END = Struct(">qix")
 _DISPATCH_HEAD = Struct(">ib5x")
 
 H = TypeVar("H")
@@ -245,6 +246,11 @@ Mention = tuple[int, bytes]
 def read_ack_head(reader: WireReader) -> AckHead:
     read_nested(reader, c.WireDestination)
     return AckHead(read_nested(reader, c.TransactionId), read_nested(reader, c.ConsumerId))
+
+
+def ack_ending(tag: int, identity: bytes) -> bytes:
+    """Returns the last bytes of an acknowledgement of this message alone."""
+    return identity + _SINGLE_ACK_END.pack(tag, 1)
 
 
 def read_ack(frame: bytes, at: int) -> tuple[int, Mention | None, Mention | None, int, str]:
