@@ -77,16 +77,17 @@ def _read_structure(reader: WireReader, expected: tuple[type, ...], depth: int) 
         raise MalformedFrame(f"{kind.__name__} stands in the place of {expected[0].__name__}")
     if depth > STRUCTURE_DEPTH_MAX:
         raise MalformedFrame(f"structures are nested more than {STRUCTURE_DEPTH_MAX} deep")
-    return kind(**{name: codec.read(reader, depth + 1) for name, codec in _layout(kind)})
+    return kind(**{name: codec.read(reader, depth + 1) for name, codec in _layout(number)})
 
 
 def _structure_bytes(structure: c.Structure) -> bytes:
-    values = [codec.write(getattr(structure, name)) for name, codec in _layout(type(structure))]
+    values = [codec.write(getattr(structure, name)) for name, codec in _layout(structure.TYPE)]
     return bytes([structure.TYPE]) + b"".join(values)
 
 
 @cache
-def _layout(kind: Any) -> list[tuple[str, _FieldCodec]]:
+def _layout(number: int) -> list[tuple[str, _FieldCodec]]:
+    kind = STRUCTURES[number]
     hints = get_type_hints(kind, include_extras=True)
     return [(field.name, _codec_of(hints[field.name])) for field in fields(kind)]
 

@@ -142,7 +142,7 @@ class Producing:
         failure: DestinationError | JmsError | None,
     ) -> None:
         if asked is not None:
-            self._link.answer(asked, failure and error_of(failure))
+            self._link.answer(asked, None if failure is None else error_of(failure))
             return
         if failure is not None:
             if transaction is None:
