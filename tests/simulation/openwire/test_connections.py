@@ -1,9 +1,11 @@
 """Checks how OpenWire connections open, stay alive, fail over and end."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
+from node.api.context import RequestContext
 from node.auth.options import AuthMode, SecurityOptions
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame
@@ -11,7 +13,13 @@ from node.protocols.activemq.openwire.connection import NEGOTIATION_S_MAX
 from node.protocols.activemq.openwire.primitive_maps import read_map
 from quorumq.v1 import connections_pb2, security_pb2
 from tests.simulation.api.secured import ROOT_TOKEN, Secured, root
-from tests.simulation.openwire.client import TEMPORARY_ADVISORIES, Thrown, text_of, wire_format
+from tests.simulation.openwire.client import (
+    TEMPORARY_ADVISORIES,
+    JmsClient,
+    Thrown,
+    text_of,
+    wire_format,
+)
 from tests.simulation.openwire.harness import simulate
 
 QUEUE = c.WireQueue("orders")
@@ -92,6 +100,48 @@ def test_bad_input_closes_only_its_own_connection():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("text", ["a\ud800", "a\0", "é" * 20_000], ids=["half", "nul", "long"])
+def test_any_java_string_is_accepted_or_refused_without_a_bug(text):
+    async def scenario(cluster):
+        client = await cluster.connect(client_id="app")
+        consumer = await client.consume(QUEUE)
+        consumer_id = c.ConsumerId("c", 9, 9)
+        commands = [
+            *(client.message(kind(text)) for kind in (c.WireQueue, c.WireTopic, c.WireTempQueue)),
+            client.message(QUEUE, properties={text: text}),
+            client.message(QUEUE, reply_to=c.WireTempQueue(text), user_id=text, group_id=text),
+            client.message(QUEUE, original_destination=c.WireQueue(text), jms_type=text),
+            client.message(QUEUE, message_id=c.MessageId(None, c.ProducerId(text))),
+            c.DestinationInfo(client.id, c.WireTempQueue(text)),
+            c.RemoveSubscriptionInfo(client.id, text, text),
+            c.OpenConsumer(consumer_id, destination=c.WireQueue(text)),
+            c.OpenConsumer(consumer_id, destination=QUEUE, selector=f"a = '{text}'"),
+            c.OpenConsumer(consumer_id, destination=c.WireTopic("t"), subscription_name=text),
+        ]
+        for command in commands:
+            with suppress(Thrown):
+                await client.call(command)
+            client.tell(c.RemoveInfo(consumer_id))
+        await client.send(QUEUE, "last")
+        got = await consumer.rest()
+        assert text_of(got[-1]) == "last"
+        await client.call(consumer.ack_command(got, c.AckType.POISON, poison_cause=cause))
+        for fields in ({"client_id": text[:99]}, {"user": text[:99], "password": text[:99]}):
+            with suppress(Thrown):
+                await cluster.connect(**fields)
+        odd = cluster.socket(client=JmsClient(text[:99]))
+        with suppress(Thrown):
+            await odd.open(is_fault_tolerant=True)
+            await odd.consume(QUEUE)
+            await odd.send(QUEUE, "")
+        wanted = connections_pb2.ListConsumersRequest()
+        listed = await cluster.nodes[1].services.api.admin.list_consumers(wanted, RequestContext())
+        assert listed.consumers
+
+    cause = c.Throwable(text, text)
+    simulate(scenario)
+
+
 def test_logins_and_rights_apply_and_operators_see_the_connection(tmp_path, monkeypatch):
     async def at_once(function, *arguments):
         return function(*arguments)
@@ -148,6 +198,21 @@ def test_a_reply_crosses_nodes_through_an_announced_temporary_queue():
             await server.send(queue, "late")
 
     simulate(scenario, nodes=3)
+
+
+def test_an_unknown_reply_address_is_announced_before_its_request_and_forgotten_later():
+    async def scenario(cluster):
+        client = await cluster.connect()
+        advisories = await client.consume(TEMPORARY_ADVISORIES, session=-1)
+        live, *unknown = [await client.temporary(), *(c.WireTempQueue(f"x:{n}") for n in range(65))]
+        requests = await client.consume(QUEUE)
+        for reply_to in (live, *unknown):
+            await client.send(QUEUE, "", reply_to=reply_to)
+            await requests.receive()
+            assert (reply_to, 0) in changes(advisories.dispatches)
+        assert [one for one, change in changes(advisories.dispatches) if change] == unknown[:1]
+
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("ending", ["crash", "stop"])

@@ -19,7 +19,7 @@ from node.protocols.activemq.openwire.link import Link
 from node.protocols.activemq.openwire.message_codec import dispatch_frame, wire_identity
 
 WATCHERS_MAX = 16
-_PRESUMED_MAX = 256
+_PRESUMED_MAX = 64
 _TOPICS = {
     Kind.TEMPORARY_QUEUE: Destination(Kind.TOPIC, ADVISORY_PREFIX + "TempQueue"),
     Kind.TEMPORARY_TOPIC: Destination(Kind.TOPIC, ADVISORY_PREFIX + "TempTopic"),
@@ -41,20 +41,24 @@ class TemporaryAdvisories:
     ) -> None:
         self._link, self._client, self._kinds = link, client, kinds
         self._consumer = write_nested(consumer)
+        self._is_the_clients_own = consumer.session == -1  # An application gets no repeats.
         self._sequence = 0
         self._presumed: dict[Destination, None] = {}
         self.close = client.watch_temporaries(self._on_change)
 
     def presume(self, reply_to: Destination) -> None:
         """Announces the reply address of a request, which may have overtaken the news of it."""
-        if reply_to not in self._presumed and not self._client.knows_temporary(reply_to):
+        if self._is_the_clients_own and reply_to not in self._presumed:
             self._announce(reply_to, True)
             self._presumed[reply_to] = None
-            if len(self._presumed) > _PRESUMED_MAX:  # The oldest one has long been deleted.
-                self._on_change(next(iter(self._presumed)), False)
+            if len(self._presumed) > _PRESUMED_MAX:
+                del self._presumed[oldest := next(iter(self._presumed))]
+                if not self._client.knows_temporary(oldest):  # No deletion will be reported.
+                    self._announce(oldest, False)
 
     def _on_change(self, destination: Destination, exists: bool) -> None:
-        self._presumed.pop(destination, None)
+        if not exists:
+            self._presumed.pop(destination, None)
         self._announce(destination, exists)
 
     def _announce(self, destination: Destination, exists: bool) -> None:

@@ -32,6 +32,7 @@ from node.protocols.activemq.openwire.errors import (
     error_of,
     illegal_state,
     unsupported,
+    whole_text,
 )
 from node.protocols.activemq.openwire.frame_input import MESSAGE_TYPES, FrameInput
 from node.protocols.activemq.openwire.link import Asked, Peer
@@ -202,9 +203,9 @@ class OpenWireConnection(ClientConnection):
         """A pool may open the same socket again, but only for the same user."""
         digest = hash((info.user, info.password))
         if not self.login.is_complete:
-            is_named = info.user or info.password
-            named = credentials_of(info.user or "", info.password or "") if is_named else None
-            await self.login.complete(named)
+            user = whole_text(info.user, JavaException.SECURITY, "the user name")
+            password = whole_text(info.password, JavaException.SECURITY, "the password")
+            await self.login.complete(credentials_of(user, password) if user or password else None)
             self._login_digest = digest
         elif digest != self._login_digest:
             raise JmsError(JavaException.SECURITY, "a connection cannot change its user")
@@ -391,10 +392,11 @@ class OpenWireConnection(ClientConnection):
 def _peer_of(info: c.OpenConnection) -> Peer:
     if info.broker_path or info.is_master_connector:
         raise unsupported("networks of brokers")
-    connection_id, client_id = info.connection and info.connection.value, info.client_id or ""
-    if not connection_id or len(connection_id) > ID_LENGTH_MAX:
+    given = info.connection.value if info.connection else None
+    connection_id = whole_text(given, JavaException.ILLEGAL_STATE, "the connection id")
+    if not 0 < len(connection_id) <= ID_LENGTH_MAX:
         raise illegal_state(f"a connection id must have 1 to {ID_LENGTH_MAX} characters")
+    client_id = whole_text(info.client_id, JavaException.INVALID_CLIENT_ID, "the client id")
     if len(client_id) > ID_LENGTH_MAX:
-        text = f"a client id may have {ID_LENGTH_MAX} characters"
-        raise JmsError(JavaException.INVALID_CLIENT_ID, text)
+        raise JmsError(JavaException.INVALID_CLIENT_ID, "the client id is too long")
     return Peer(connection_id, client_id, info.is_fault_tolerant, info.is_reconnect)

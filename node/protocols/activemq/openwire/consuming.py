@@ -18,11 +18,13 @@ from node.protocols.activemq.openwire.advisories import (
 )
 from node.protocols.activemq.openwire.consumer import WireConsumer
 from node.protocols.activemq.openwire.errors import (
+    JavaException,
     JmsError,
     MalformedFrame,
     illegal_state,
     over_limit,
     unsupported,
+    whole_text,
 )
 from node.protocols.activemq.openwire.held_messages import HeldMessages
 from node.protocols.activemq.openwire.link import Asked, Link, Peer
@@ -76,14 +78,16 @@ class Consuming:
             watcher = TemporaryAdvisories(self._link, self._client, info.consumer, kinds)
             self._advisories[key] = watcher
             return
+        selector = whole_text(info.selector, JavaException.INVALID_SELECTOR, "the selector")
+        name = whole_text(info.subscription_name, JavaException.INVALID_DESTINATION, "the name")
         options = SubscribeOptions(
             destination=destination,
             name=f"{self._peer.connection_id}:{key[0]}:{key[1]}",
-            selector=(info.selector or "").strip(),
+            selector=selector.strip(),
             is_exclusive=info.is_exclusive,
             priority=info.priority,
             is_no_local=info.no_local,
-            durable_name=(info.subscription_name or "") if destination.is_topic else "",
+            durable_name=name if destination.is_topic else "",
             is_browser=info.is_browser,
         )
         if options.durable_name:

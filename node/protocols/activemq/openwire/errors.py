@@ -59,6 +59,15 @@ def unsupported(what: str) -> JmsError:
     return JmsError(JavaException.GENERAL, f"quorumq does not support {what}")
 
 
+def whole_text(text: str | None, kind: JavaException, what: str) -> str:
+    """Refuses half of a surrogate pair, which a Java string can hold but a stored name cannot."""
+    try:
+        (text or "").encode()
+    except UnicodeEncodeError:
+        raise JmsError(kind, f"{what} is not valid Unicode") from None
+    return text or ""
+
+
 _KINDS = {
     Problem.INVALID_DESTINATION: JavaException.INVALID_DESTINATION,
     Problem.INVALID_SELECTOR: JavaException.INVALID_SELECTOR,
