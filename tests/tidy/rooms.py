@@ -145,6 +145,8 @@ def _layer(name: str) -> Room:
     below = (
         *LAYERS[LAYERS.index(name) :],
         *(CONSUME_SHARED if within(name, ("node.consume",)) else ()),
+        # The scheduler and its searches for selectors and groups use each other's types.
+        *(("node.consume.queue.scheduling",) if name == "node.consume.queue.targeting" else ()),
         "node.routing.origin",
         "node.records",
         "node.replica",
