@@ -16,6 +16,7 @@ from bench.health import whole
 from bench.usage import peak_rss_mb
 
 _JAVA = ("java", "-Xmx1G", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn")
+_COMMAND_S_MAX = 600
 
 
 @dataclass(frozen=True)
@@ -32,13 +33,18 @@ class JmsQueue:
         assert self.client.stdout is not None
         line = " ".join((command, self.url, self.name, *map(str, numbers)))
         self.client.stdin.write(f"{line}\n".encode())
-        if not (answer := await self.client.stdout.readline()):
+        try:
+            async with asyncio.timeout(_COMMAND_S_MAX):
+                answer = await self.client.stdout.readline()
+        except TimeoutError:
+            raise ClusterFailed(f"the JMS client did not finish `{line}`") from None
+        if not answer:
             raise ClusterFailed(f"the JMS client failed in `{line}`")
         messages, nanoseconds = map(int, answer.split())
         return messages, nanoseconds / 1e9
 
 
-@dataclass(frozen=True)
+@dataclass
 class JmsDriver:
     name: str
     client: asyncio.subprocess.Process
@@ -62,7 +68,7 @@ class JmsDriver:
         return self.url
 
 
-@dataclass(frozen=True)
+@dataclass
 class QuorumqJmsDriver(JmsDriver):
     """Connects every client to the queue's leader, so that no node forwards anything."""
 
