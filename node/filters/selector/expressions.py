@@ -122,7 +122,7 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
         def with_literal(lookup: Lookup) -> bool | None:
             value = lookup(name)
             if type(value) in alike:
-                return value == constant
+                return bool(value == constant)
             return None if value is None else are_equal(value, constant, converts_strings)
 
         return _condition(with_literal, left)

@@ -86,5 +86,5 @@ def float_text(value: float) -> str:
     if value == 0 or 1e-3 <= abs(value) < 1e7:
         return repr(float(shortest))
     number = Decimal(shortest)
-    first, *rest = "".join(map(str, number.as_tuple().digits)).rstrip("0")
-    return f"{'-' * (value < 0)}{first}.{''.join(rest) or 0}E{number.adjusted()}"
+    digits = "".join(map(str, number.as_tuple().digits)).rstrip("0")
+    return f"{'-' * (value < 0)}{digits[0]}.{digits[1:] or 0}E{number.adjusted()}"
