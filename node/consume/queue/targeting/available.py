@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 
 from node.partition.offset_bits import first_bit
 from node.partition.queue_rows import Waiting
@@ -54,7 +54,7 @@ class AvailableRows:
             del self.rows[row_id]
             self._place(row_id, range(0))
 
-    def block_from(self, offset: int) -> tuple[int, Iterable[int]]:
+    def block_from(self, offset: int) -> tuple[int, Collection[int]]:
         """Returns the end and the rows of the first block that has records from `offset` on."""
         at = bisect_left(self._block_order, offset // BLOCK_OFFSETS)
         if at == len(self._block_order):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.batch_reader import BatchReader
@@ -10,7 +10,7 @@ from node.consume.queue.scheduling.budget import ROW_US
 from node.consume.queue.targeting.available import AvailableRows
 from node.consume.queue.targeting.lane import Head, Lane
 from node.filters.jms_fields import selector_lookup
-from node.filters.selector import compile_selector
+from node.filters.selector import Lookup, compile_selector
 from node.partition.offset_bits import lowest, offsets_of
 from node.partition.queue_rows import Waiting, below
 
@@ -18,6 +18,32 @@ _LOOK_AHEAD_RECORDS = 2_048
 _BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembering them.
 _RECORD_US = 3  # to decode a record and prepare its lookup
 _STEP_US = 1_000  # of evaluations, between two checks of the time
+
+NewRecord = tuple[int, int, Lookup]  # row, and the record's bit in it
+
+
+def records_from(
+    offset: int, available: AvailableRows, reader: BatchReader
+) -> list[NewRecord] | None:
+    """Prepares the few available records from this offset on for many scans. Returns None if they
+    are too large for one time slice."""
+    found, has_time = [], reader.budget.time_slice()
+    while offset < available.end:
+        end, row_ids = available.block_from(offset)
+        for row_id in row_ids:
+            row = available.rows[row_id]
+            bits = available.bits[row_id] & below(row, end) & ~below(row, offset)
+            for at in offsets_of(row.base_offset, bits):
+                if not has_time():
+                    return None
+                stored = reader.find(at)
+                record = reader.records(stored)[at - stored.base_offset]
+                lookup = selector_lookup(record, row.history.delivery_count + 1)
+                found.append((row_id, 1 << at - row.base_offset, lookup))
+        reader.budget.spend(len(row_ids))
+        offset = end
+    reader.budget.spend(_RECORD_US * len(found))
+    return found
 
 
 class SelectorScan:
@@ -78,6 +104,19 @@ class SelectorScan:
         if self.unexamined.head() is not None or not self.has_match:
             return True
         return not self.matches.has_many_rows and self.matches.count() < _LOOK_AHEAD_RECORDS
+
+    def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
+        """Evaluates `records_from` the position, unless that is more than a step. Returns the rows
+        in which it has found matches."""
+        if (cost_us := self._selector.cost_us * len(records)) > _STEP_US:
+            return []
+        reader.budget.spend(cost_us)
+        self.position, matches, found = self._available.end, self._selector.matches, []
+        for row_id, bit, lookup in records:
+            if matches(lookup):
+                self.matches.add(row_id, bit)
+                found.append(row_id)
+        return found
 
     def step(self, reader: BatchReader) -> Iterator[int]:
         """Works for about a millisecond, and yields the rows in which it has found matches."""

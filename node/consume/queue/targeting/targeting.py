@@ -11,8 +11,9 @@ A queue with neither never builds any of this.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Callable, Iterator
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 
@@ -24,7 +25,7 @@ from node.consume.queue.scheduling.lease_builder import LeaseBuilder
 from node.consume.queue.targeting.available import AvailableRows
 from node.consume.queue.targeting.groups import MessageGroups
 from node.consume.queue.targeting.lane import Head, Lane
-from node.consume.queue.targeting.scan import SelectorScan
+from node.consume.queue.targeting.scan import SelectorScan, records_from
 from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting, below
@@ -33,6 +34,7 @@ from node.rpc.errors import RequestRefused
 from node.storage.record_index import RecordRow
 
 SELECTORS_MAX = 1_024
+_SHARED_OFFSETS_MAX = 64
 # Pulls and short-lived consumers come back, so an unused scan goes on and is then kept a while.
 _RUNS_ON_S, _KEPT_S = 5.0, 60.0
 # Selectors for one reply never come back, so only a few scans are kept, and no short ones.
@@ -58,7 +60,7 @@ class Targeting:
         has_groups: bool,
         is_owner: Callable[[int], bool],
     ) -> None:
-        self.scans: OrderedDict[_ScanKey, SelectorScan] = OrderedDict()
+        self.scans: dict[_ScanKey, SelectorScan] = {}
         self.groups: MessageGroups | None = None
         self.is_searching = False  # The latest turn ran out of time before it had seen all records.
         self._queue = queue
@@ -69,12 +71,14 @@ class Targeting:
         self._scan_of: dict[int, SelectorScan] = {}  # by session
         self._offered: dict[AttachedConsumer, None] = {}
         self._running: list[SelectorScan] = []  # in this turn
+        self._steps = 0
         self._scanned_at: float | None = None  # None while no scan needs the available records
         self.follow(backlog)
 
     def follow(self, backlog: BacklogIndex) -> None:
         """Begins again with a new index."""
         self._backlog = backlog
+        self._searched_to = 0  # where the available records ended in the latest search
         self._available = available = AvailableRows(self._row_changed)
         self._common = Lane(available, backlog.ready.bits_of)  # only with groups
         for scan in self.scans.values():
@@ -177,8 +181,10 @@ class Targeting:
 
     def _row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
         self._reader.budget.spend(len(self.scans) // 2)
+        first = row.base_offset + first_bit(gained) if gained else sys.maxsize
         for scan in self.scans.values():
-            scan.row_changed(row_id, row, gained)
+            if first < scan.position or row_id in scan.matches.bits:
+                scan.row_changed(row_id, row, gained)
         if self.groups is not None:
             self._common.add(row_id, gained)
             self.groups.row_changed(row_id, gained)
@@ -213,19 +219,31 @@ class Targeting:
 
     def search(self) -> None:
         """Advances the scans for one time slice, in turns."""
-        has_time, running = self._reader.budget.time_slice(), set(self._running)
-        busy = [key for key, scan in self.scans.items() if scan in running and scan.has_work]
+        has_time, reader, end = self._reader.budget.time_slice(), self._reader, self._available.end
+        start, self._searched_to = self._searched_to, end
+        # Most scans are at the end, and share the few records that have come since the last turn.
+        if 0 < end - start <= _SHARED_OFFSETS_MAX and len(self._running) > 1:
+            records = records_from(start, self._available, reader)
+            for scan in self._running:
+                if records is not None and scan.position == start and has_time():
+                    self._announce(scan, scan.catch_up(records, reader))
+            has_time = reader.budget.time_slice()
+        busy = deque(scan for scan in self._running if scan.has_work)
+        busy.rotate(-self._steps)
         while busy and has_time():
-            scan = self.scans[key := busy.pop(0)]
-            self.scans.move_to_end(key)
-            for row_id in scan.step(self._reader):
-                if self.groups is not None and row_id in self.groups.parked:
-                    for consumer in scan.consumers:
-                        if (lane := self.groups.lanes.get(consumer.number)) is not None:
-                            lane.queue(row_id)
+            scan, self._steps = busy.popleft(), self._steps + 1
+            self._announce(scan, scan.step(reader))
             if scan.has_work:
-                busy.append(key)
+                busy.append(scan)
         self.is_searching = bool(busy)
+
+    def _announce(self, scan: SelectorScan, row_ids: Iterable[int]) -> None:
+        """Reveals new matches that are parked for the scan's consumers."""
+        for row_id in row_ids:
+            if self.groups is not None and row_id in self.groups.parked:
+                for consumer in scan.consumers:
+                    if (lane := self.groups.lanes.get(consumer.number)) is not None:
+                        lane.queue(row_id)
 
     def lease(self, leases: LeaseBuilder, lease_ready: Callable[[], bool]) -> bool:
         """Serves the consumers by priority and in turns. Returns whether it has parked records,
@@ -271,9 +289,9 @@ class Targeting:
             one for one in self._candidates() if has_capacity and self._next(one) is not None
         )
         for scan in self._running:
-            pulls = [one for one in scan.consumers if not one.is_pooled]
-            if pulls and has_capacity and (is_partial or scan.has_work):
-                offered.update(dict.fromkeys(pulls))
+            for consumer in scan.consumers:
+                if not consumer.is_pooled and has_capacity and (is_partial or scan.has_work):
+                    offered[consumer] = None
         for consumer in self._offered | offered:
             consumer.has_offer = consumer in offered
             consumer.credit_changed(consumer)
@@ -288,7 +306,7 @@ class Targeting:
         """Returns the consumers that have lanes of their own with records."""
         found: dict[AttachedConsumer, None] = {}
         for scan in self._running:
-            if scan.consumers and scan.matches.head() is not None:
+            if scan.matches.bits and scan.matches.head() is not None:
                 found.update((one, None) for one in scan.consumers if one.number)
         if (groups := self.groups) is not None:
             self._reader.budget.spend(len(groups.lanes))
