@@ -15,7 +15,7 @@ RED = "color = 'red'"
 
 
 async def consumed(client, subscription: str, **options) -> bytes:
-    async with client.consumer("jobs", subscription, window_records=1, **options) as consumer:
+    async with client.consumer("load", subscription, window_records=1, **options) as consumer:
         record = await anext(consumer)
         record.ack()
         await record.settled()
@@ -26,9 +26,9 @@ async def consumed(client, subscription: str, **options) -> bytes:
 async def test_they_are_refused_until_all_nodes_are_upgraded(release: Releases) -> None:
     cluster = LocalCluster(environment=release("a23290fc").environment, settings=SETTINGS)
     async with cluster, await connect(cluster.servers) as client:
-        await client.admin.create_topic("jobs")
-        await client.admin.create_subscription("jobs", "q", kind="queue")
-        async with client.producer("jobs") as producer:
+        await client.admin.create_topic("load")
+        await client.admin.create_subscription("load", "q", kind="queue")
+        async with client.producer("load") as producer:
             for number, color in enumerate(["blue", "red", "blue", "red"]):
                 await producer.send_and_wait(b"%d" % number, key=b"a", headers={"color": color})
 
@@ -36,10 +36,10 @@ async def test_they_are_refused_until_all_nodes_are_upgraded(release: Releases) 
         async with await connect([cluster.nodes[1].client_endpoint]) as upgraded:
             create = upgraded.admin.create_subscription
             for call in (
-                lambda: upgraded.pull("jobs", "q", selector=RED),
+                lambda: upgraded.pull("load", "q", selector=RED),
                 lambda: consumed(upgraded, "q", selector=RED),
-                lambda: create("jobs", "grouped", kind="queue", message_groups=True),
-                lambda: create("jobs", "red", kind="queue", selector=RED),
+                lambda: create("load", "grouped", kind="queue", message_groups=True),
+                lambda: create("load", "red", kind="queue", selector=RED),
             ):
                 with pytest.raises(QuorumqError) as refused:
                     await call()
@@ -49,12 +49,12 @@ async def test_they_are_refused_until_all_nodes_are_upgraded(release: Releases) 
             await upgrade(cluster, client, node_id)
         await until_none(lambda: outdated(cluster, client))
         assert await consumed(client, "q", selector=RED) == b"1"
-        assert [one.value for one in await client.pull("jobs", "q", 9, selector=RED)] == [b"3"]
+        assert [one.value for one in await client.pull("load", "q", 9, selector=RED)] == [b"3"]
         assert await consumed(client, "q") == b"0"
         await client.admin.create_subscription(
-            "jobs", "grouped", kind="queue", start="earliest", message_groups=True
+            "load", "grouped", kind="queue", start="earliest", message_groups=True
         )
-        (held,) = await client.pull("jobs", "grouped", lease_ms=120_000)
+        (held,) = await client.pull("load", "grouped", lease_ms=120_000)
         for node_id in cluster.nodes:
             await upgrade(cluster, client, node_id)
-        assert (held.value, await client.pull("jobs", "grouped", wait_ms=500)) == (b"0", [])
+        assert (held.value, await client.pull("load", "grouped", wait_ms=500)) == (b"0", [])
