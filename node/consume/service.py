@@ -21,7 +21,7 @@ from node.consume.dead_letters.mover import DeadLetterMover
 from node.consume.dead_letters.redrive_coordinator import RedriveCoordinator
 from node.consume.dead_letters.redriver import Redriver
 from node.consume.idle_subscriptions import IdleSubscriptions
-from node.consume.push.sources import ReplicatedSources
+from node.consume.push.sources import ReplicatedSources, SessionRole
 from node.consume.queue.leader.census import TAKEOVER_PREFIX
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import subscription_of
@@ -135,16 +135,17 @@ class ConsumeService:
 
     @asynccontextmanager
     async def _shared_session(
-        self, opened: pb.OpenSession, send: Send[wire.ConsumeResponse], takes_over: bool
+        self, opened: pb.OpenSession, send: Send[wire.ConsumeResponse], role: SessionRole
     ) -> AsyncIterator[ConsumeSession]:
         """Builds the session that the consumers of protocol adapters share on this node."""
-        is_selective = takes_over or opened.selector
+        is_selective = role is SessionRole.TAKEOVER or opened.selector
         version = features.SELECTORS if is_selective else features.DECLARED_QUEUES
         await self._router.ensure_cluster_version(version)
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
         request = self._session_request(opened, topic, subscription)
         request.consumer.consumer_name = f"shared by node {self._router.node_id}"
-        if takes_over:
+        request.consumer.avoids_groups = role is SessionRole.UNGROUPED
+        if role is SessionRole.TAKEOVER:
             prefix = f"{TAKEOVER_PREFIX}{request.consumer.opened_at_ms:015d}-"
             request.consumer.session_id = prefix + request.consumer.session_id
         # Closing connections still need the session to return their messages, so it never drains.

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+import grpc
 import pytest
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from quorumq.errors import QuorumqError
+from quorumq.v1.admin_pb2 import SUBSCRIPTION_KIND_QUEUE as QUEUE
+from quorumq.v1.admin_pb2 import BrowseRecordsRequest, CreateSubscriptionRequest
+from quorumq.v1.admin_pb2_grpc import AdminServiceStub
+from quorumq.v1.messaging_pb2 import ConsumeRequest, PullRequest
+from quorumq.v1.messaging_pb2_grpc import MessagingServiceStub
 from tests.compatibility.releases import Releases
 from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
 from tests.integration.watching import until_none
@@ -33,17 +40,20 @@ async def test_they_are_refused_until_all_nodes_are_upgraded(release: Releases) 
                 await producer.send_and_wait(b"%d" % number, key=b"a", headers={"color": color})
 
         await upgrade(cluster, client, 1)
-        async with await connect([cluster.nodes[1].client_endpoint]) as upgraded:
-            create = upgraded.admin.create_subscription
+        # The client would also turn to the old nodes, which do not know the fields.
+        async with grpc.aio.insecure_channel(cluster.nodes[1].client_endpoint) as channel:
+            messaging, admin = MessagingServiceStub(channel), AdminServiceStub(channel)
+            names = {"topic": "load", "subscription": "q", "selector": RED}
+            create = partial(CreateSubscriptionRequest, topic="load", name="new")
             for call in (
-                lambda: upgraded.pull("load", "q", selector=RED),
-                lambda: consumed(upgraded, "q", selector=RED),
-                lambda: create("load", "grouped", kind="queue", message_groups=True),
-                lambda: create("load", "red", kind="queue", selector=RED),
+                messaging.Pull(PullRequest(request_id="1", **names)),
+                messaging.Consume([ConsumeRequest(open=names)]).read(),
+                admin.BrowseRecords(BrowseRecordsRequest(**names)),
+                admin.CreateSubscription(create(config={"kind": QUEUE, "message_groups": True})),
+                admin.CreateSubscription(create(config={"kind": QUEUE, "selector": RED})),
             ):
-                with pytest.raises(QuorumqError) as refused:
-                    await call()
-                assert refused.value.reason in ("FEATURE_NOT_ENABLED", "BAD_CONFIG")
+                with pytest.raises(grpc.aio.AioRpcError, match="version"):
+                    await call
 
         for node_id in (2, 3):
             await upgrade(cluster, client, node_id)

@@ -58,6 +58,7 @@ class ReplicatedSource:
         priority: int,
         is_private: bool = False,
     ) -> None:
+        self.on_groups: Callable[[], None] | None = None  # for each turn once the queue has some
         self._is_private = is_private
         self.roster = ConsumerRoster()
         self.failure: RequestRefused | None = None
@@ -122,6 +123,10 @@ class ReplicatedSource:
 
     async def count_ready(self) -> int:
         return await self._count_ready()
+
+    def holds(self, receipt: Any) -> bool:
+        """Returns whether the message came through the present session of this source."""
+        return self._shared is not None and self._shared.holds(receipt[0].holdings)
 
     def place_of(self, receipt: Any) -> tuple[int, int]:
         lease, offset = receipt
@@ -265,6 +270,8 @@ class ReplicatedSource:
                 self._is_urgent = self._is_urgent and shared.unsent > 0
             if self._ahead.acks or self._ahead.records or shared.buffer or shared.paused:
                 self._timer.start()
+            if self.on_groups is not None and shared.session.has_groups:
+                self.on_groups()
         # The next single active consumer must not start before this one's messages are back.
         is_leaving = self._rotation.is_single_active and not self.roster.count
         if not (is_leaving and shared is not None and shared.paused):

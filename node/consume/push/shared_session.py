@@ -107,6 +107,9 @@ class SharedSession:
                     holdings.returned_until = holdings.queued
                     self._pause(holdings)
 
+    def holds(self, holdings: PartitionHoldings) -> bool:
+        return self._partitions.get(holdings.partition) is holdings
+
     def watch(self, receipts: Sequence[Any], on_lost: Callable[[], None]) -> None:
         """Calls back if the settlements of these records, which must follow, may have no effect."""
         for holdings, count in Counter(lease.holdings for lease, _ in receipts).items():

@@ -6,13 +6,15 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
+from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.consume.push.replicated import ReplicatedSource
 from node.consume.push.shared_session import BufferedBytes, SharedSession
-from node.consume.push.source import NO_OPTIONS, ConsumerOptions
+from node.consume.push.source import ConsumerOptions, MessageSource
+from node.consume.push.ungrouped import MovableSource, UngroupedConsumers
 from node.consume.queue.session.session import ConsumeSession
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.read.request import MESSAGE_BYTES_MAX
@@ -32,9 +34,20 @@ _RETRY_S = 0.1
 # Delivered records occupy no memory here, and a full buffer blocks the links instead.
 _WINDOW_BYTES = 1 << 50
 
-# The last argument says whether the session's consumer takes over.
+# So many consumers of a queue with message groups get their own sessions before it has seen a key.
+PRIVATE_SESSIONS_MAX = 8
+
+
+class SessionRole(Enum):
+    SHARED = auto()
+    UNGROUPED = auto()  # It is shared until the queue has message groups.
+    PRIVATE = auto()  # It has one consumer at a time.
+    TAKEOVER = auto()  # It has one consumer, which takes over.
+
+
 OpenShared = Callable[
-    [pb.OpenSession, Send[wire.ConsumeResponse], bool], AbstractAsyncContextManager[ConsumeSession]
+    [pb.OpenSession, Send[wire.ConsumeResponse], SessionRole],
+    AbstractAsyncContextManager[ConsumeSession],
 ]
 
 
@@ -55,8 +68,8 @@ class _Kind(NamedTuple):
     """Holds what the consumers of one source have in common."""
 
     priority: int
-    options: ConsumerOptions
-    is_private: bool
+    selector: str
+    role: SessionRole
 
 
 class ReplicatedSources:
@@ -78,6 +91,7 @@ class ReplicatedSources:
         self._wall_ms = wall_ms
         self._tasks = tasks
         self._sources: dict[str, dict[_Kind, list[ReplicatedSource]]] = {}  # by subscription
+        self._ungrouped: dict[ReplicatedSource, UngroupedConsumers] = {}
 
     def of(
         self,
@@ -86,50 +100,71 @@ class ReplicatedSources:
         *,
         priority: int = 0,
         options: ConsumerOptions | None = None,
-    ) -> ReplicatedSource:
+    ) -> MessageSource:
         """Returns a source, on which the caller must call `attach` at once, or `take` if it has
         given no options."""
-        subscription_id = queue.subscription_id
-        settings = partial(self._settings_of, subscription_id)
-        is_single_active = (now := settings()) is not None and now.single_active_consumer
+        settings = self._settings_of(queue.subscription_id)
+        is_single_active = settings is not None and settings.single_active_consumer
         priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
-        has_groups = now is not None and now.message_groups and not is_single_active
-        is_private = options is not None and (has_groups or options.takes_over)
-        kind = _Kind(priority, options or NO_OPTIONS, is_private)
-        known = self._sources.get(subscription_id, {}).get(kind, [])
-        if kind.options.takes_over:
-            known = []  # The age of a session is its consumer's place in line.
-        if (source := next((one for one in known if not is_private or one.is_idle), None)) is None:
-            names = pb.AckRequest(
-                topic=queue.topic,
-                topic_id=queue.topic_id,
-                subscription=queue.subscription,
-                subscription_id=subscription_id,
-            )
-            source = ReplicatedSource(
-                names,
-                settings,
-                count_ready,
-                self._wall_ms,
-                priority=priority,
-                is_private=is_private,
-            )
-            request = pb.OpenSession(
-                topic=queue.topic,
-                topic_id=queue.topic_id,
-                subscription=queue.subscription,
-                subscription_id=subscription_id,
-                session_timeout_ms=SESSION_TIMEOUT_MS,
-                window_bytes=_WINDOW_BYTES,
-                max_message_bytes=MESSAGE_BYTES_MAX,
-                lease_ms=0,
-                accept_codecs=[CODEC_ZSTD],
-                priority=priority,
-                selector=kind.options.selector,
-            )
-            running = self._run(source, request, kind)
-            self._tasks.start(running, name=f"shared session {subscription_id}")
-            self._sources.setdefault(subscription_id, {}).setdefault(kind, []).append(source)
+        kind = _Kind(priority, options.selector if options else "", SessionRole.SHARED)
+        find = partial(self._find, queue, count_ready)
+        if options is not None and options.takes_over:
+            return find(kind._replace(role=SessionRole.TAKEOVER))
+        if options is None or settings is None or is_single_active or not settings.message_groups:
+            return find(kind)
+        private = kind._replace(role=SessionRole.PRIVATE)
+        known = self._sources.get(queue.subscription_id, {}).get(private, [])
+        if len(known) < PRIVATE_SESSIONS_MAX or any(one.is_idle for one in known):
+            return find(private)
+        shared = find(kind._replace(role=SessionRole.UNGROUPED))
+        if (consumers := self._ungrouped.get(shared)) is None:
+            consumers = UngroupedConsumers(shared, partial(find, private), self._tasks)
+            self._ungrouped[shared] = consumers
+        return find(private) if consumers.has_groups else MovableSource(consumers)
+
+    def _find(
+        self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], kind: _Kind
+    ) -> ReplicatedSource:
+        """Returns a source of this kind that can take another consumer, or else a new one."""
+        subscription_id, role = queue.subscription_id, kind.role
+        is_private = role in (SessionRole.PRIVATE, SessionRole.TAKEOVER)
+        # The age of a session that takes over is its consumer's place in line.
+        if role is not SessionRole.TAKEOVER:
+            for source in self._sources.get(subscription_id, {}).get(kind, []):
+                if not is_private or source.is_idle:
+                    return source
+        names = pb.AckRequest(
+            topic=queue.topic,
+            topic_id=queue.topic_id,
+            subscription=queue.subscription,
+            subscription_id=subscription_id,
+        )
+        settings = partial(self._settings_of, subscription_id)
+        source = ReplicatedSource(
+            names,
+            settings,
+            count_ready,
+            self._wall_ms,
+            priority=kind.priority,
+            is_private=is_private,
+        )
+        request = pb.OpenSession(
+            topic=queue.topic,
+            topic_id=queue.topic_id,
+            subscription=queue.subscription,
+            subscription_id=subscription_id,
+            session_timeout_ms=SESSION_TIMEOUT_MS,
+            window_bytes=_WINDOW_BYTES,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+            lease_ms=0,
+            accept_codecs=[CODEC_ZSTD],
+            priority=kind.priority,
+            selector=kind.selector,
+        )
+        self._tasks.start(
+            self._run(source, request, kind), name=f"shared session {subscription_id}"
+        )
+        self._sources.setdefault(subscription_id, {}).setdefault(kind, []).append(source)
         return source
 
     async def quiesce(self, subscription_id: str) -> None:
@@ -164,7 +199,7 @@ class ReplicatedSources:
                 await shared.receive(event)
 
         try:
-            async with self._open_session(request, receive, kind.options.takes_over) as session:
+            async with self._open_session(request, receive, kind.role) as session:
                 shared = SharedSession(session, self.buffered, source.changed, source.settings)
                 session.on_change = source.changed
                 try:
@@ -179,7 +214,7 @@ class ReplicatedSources:
                 # Other partitions would keep its records and its consumers until the timeout.
                 with suppress(RequestRefused):
                     await shared.session.close_everywhere()
-            if refused.reason == "QUOTA" and kind.options.selector and not source.roster.rotation:
+            if refused.reason == "QUOTA" and kind.selector and not source.roster.rotation:
                 return refused  # The consumers that wait to join learn why they cannot.
         return None
 
@@ -201,6 +236,7 @@ class ReplicatedSources:
         if source.failure is None:
             by_kind = self._sources[request.subscription_id]
             by_kind[kind].remove(source)
+            self._ungrouped.pop(source, None)
             if not by_kind[kind]:
                 del by_kind[kind]
             if not by_kind:

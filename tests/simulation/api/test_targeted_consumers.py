@@ -4,12 +4,13 @@ import asyncio
 
 import pytest
 
+from node.consume.push import sources
 from node.consume.push.source import Disposition
 from node.consume.queue.targeting import targeting
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.api.adapters import ANYONE, api_of, simulate
-from tests.simulation.api.declared import declared
+from tests.simulation.api.declared import Declared, declared
 from tests.simulation.api.secured import refused
 from tests.simulation.transient.harness import OwningConnection, RecordingReceiver, service_of
 from tests.unit.consume.test_targeting import BLUE, RED, colored
@@ -105,6 +106,58 @@ def test_groups_stay_with_consumers_of_one_node_and_fail_over(is_transient):
         assert numbers(fast) == [3, 4, 1, 2]
 
     with_queue(is_transient, scenario, message_groups=True, priority_max=9)
+
+
+def test_many_consumers_share_a_session_until_a_group_appears(monkeypatch):
+    async def sessions(queue):
+        request = admin.ListSessionsRequest(topic="q", subscription="queue")
+        return len((await api_of(queue.cluster).admin.list_sessions(request, ANYONE)).sessions)
+
+    async def scenario(queue):
+        receivers = [await queue.consumer() for _ in range(4)]
+        await queue.send(count=4)
+        assert (await sessions(queue), [len(one.messages) for one in receivers]) == (2, [1] * 4)
+        await queue.send(key=b"first")
+        receivers.append(await queue.consumer())
+        keys = [b"%d" % n for n in range(5)]
+        for key in keys * 3:
+            await queue.send(key=key)
+        for receiver in receivers:
+            own = [one.record.key for one in receiver.messages if one.record.key in keys]
+            assert own == own[:1] * 3 != []
+        moved, lost = receivers[1], []
+        with moved.consumption.source.enlist(moved.unsettled, Disposition.ACKNOWLEDGE) as request:
+            assert len(request.settlements) == len(moved.unsettled)
+        for receiver in receivers:
+            await settle(receiver, on_lost=lambda: lost.append(0))
+        await asyncio.sleep(3)
+        info = await Declared(queue.cluster, "q").info()
+        assert (info.consumers, info.unacknowledged_messages, lost) == (5, 0, [])
+        assert await sessions(queue) == 5
+
+    monkeypatch.setattr(sources, "PRIVATE_SESSIONS_MAX", 1)
+    with_queue(False, scenario, message_groups=True, auto_delete=True)
+
+
+def test_a_consumer_can_leave_at_any_step_of_its_move(monkeypatch):
+    async def scenario(queue):
+        receivers = [await queue.consumer(0) for _ in range(30)]
+        sending = asyncio.create_task(queue.send(key=b"a"))
+        receivers[0].prefetch = 1
+        receivers[0].consumption.wake()
+        for receiver in receivers[1:]:
+            await asyncio.sleep(0.0003)
+            receiver.consumption.cancel()
+        await sending
+        await asyncio.sleep(3)
+        assert (await Declared(queue.cluster, "q").info()).consumers == 1
+        assert [(numbers(one), one.cancellation) for one in receivers[:2]] == [
+            ([0], None),
+            ([], None),
+        ]
+
+    monkeypatch.setattr(sources, "PRIVATE_SESSIONS_MAX", 0)
+    with_queue(False, scenario, message_groups=True)
 
 
 @both_kinds

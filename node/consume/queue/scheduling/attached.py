@@ -92,7 +92,8 @@ class AttachedConsumer:
     @property
     def is_active(self) -> bool:
         is_draining = self._state.isolation > self._confirmed_isolation
-        return bool(self.number) and not (self.is_standby or is_draining) and self.detached is None
+        is_left_out = self.is_standby or is_draining or self._state.has_groups
+        return bool(self.number) and not is_left_out and self.detached is None
 
     @property
     def is_congested(self) -> bool:
@@ -273,6 +274,13 @@ class AttachedConsumer:
         self._state.held_records, self._state.held_bytes = held_records, held_bytes
         self._report()
         self.credit_changed(self)
+
+    def note_groups(self) -> None:
+        """Stops serving a session that avoids message groups, so that its node replaces it."""
+        if self.session.avoids_groups:
+            self._state.has_groups = True
+            self._report()
+            self.credit_changed(self)
 
     def give(self, lease_id: int) -> None:
         """Queues a committed lease for sending."""

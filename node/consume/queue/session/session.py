@@ -113,6 +113,7 @@ class ConsumeSession:
         self._has_ended = False
         self._tasks = TaskGroup("consume")
         self._presence = presence
+        self.has_groups = False  # see ConsumerState.has_groups
         # This is called when a leader has reported on the session, or has been lost.
         self.on_change: Callable[[], None] = lambda: None
 
@@ -479,6 +480,7 @@ class ConsumeSession:
                 await self._stream.until_deliveries_drain()
             case "state":
                 self._report_recovery(served)
+                self.has_groups |= event.has_groups
                 self._credit.update(event)
                 self.on_change()
             case "presence_result":

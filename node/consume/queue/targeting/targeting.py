@@ -72,6 +72,7 @@ class Targeting:
         self._offered: dict[AttachedConsumer, None] = {}
         self._running: list[SelectorScan] = []  # in this turn
         self._steps = 0
+        self._has_seen_keys = False
         self._scanned_at: float | None = None  # None while no scan needs the available records
         self.follow(backlog)
 
@@ -137,6 +138,8 @@ class Targeting:
             self._scan_of[consumer.number] = self.scans[consumer.selector, consumer.limits]
         if self.groups is not None:
             self._consumers[consumer.number] = consumer
+            if self._has_seen_keys:
+                consumer.note_groups()
             if (lane := self.groups.lanes.get(consumer.number)) is not None:
                 for row_id in list(lane.bits):  # It may have come back with another selector.
                     lane.queue(row_id)
@@ -272,7 +275,7 @@ class Targeting:
                 return False
             if other is None or (turns and turns[0][:2] <= (-other.priority, other.served_at)):
                 one = heappop(turns)[-1]
-                if one.records_left > 0 and self._serve(one, leases, shares):
+                if one.is_active and one.records_left > 0 and self._serve(one, leases, shares):
                     heappush(turns, (-one.priority, one.served_at, one.number, one))
             elif groups is None:
                 before = len(leases.taken)
@@ -341,6 +344,11 @@ class Targeting:
         row, stored = self._available.rows[row_id], self._reader.find(head[1])
         if not backlog.expiry.eligible(row_id, row):
             return False  # The expiry's timers are behind, and ask for another turn.
+        if groups is not None and not self._has_seen_keys and self._reader.has_keys(stored):
+            self._has_seen_keys = True
+            for one in self._consumers.values():
+                one.note_groups()
+            return True
         offered = self._offer(consumer, head, row) & run_bits(
             0, stored.next_offset - row.base_offset
         )
