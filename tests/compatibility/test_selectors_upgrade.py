@@ -59,7 +59,9 @@ async def test_they_are_refused_until_all_nodes_are_upgraded(release: Releases) 
             await upgrade(cluster, client, node_id)
         await until_none(lambda: outdated(cluster, client))
         assert await consumed(client, "q", selector=RED) == b"1"
-        assert [one.value for one in await client.pull("load", "q", 9, selector=RED)] == [b"3"]
+        assert [one.record.value for one in await client.pull("load", "q", 9, selector=RED)] == [
+            b"3"
+        ]
         assert await consumed(client, "q") == b"0"
         await client.admin.create_subscription(
             "load", "grouped", kind="queue", start="earliest", message_groups=True
@@ -67,4 +69,4 @@ async def test_they_are_refused_until_all_nodes_are_upgraded(release: Releases) 
         (held,) = await client.pull("load", "grouped", lease_ms=120_000)
         for node_id in cluster.nodes:
             await upgrade(cluster, client, node_id)
-        assert (held.value, await client.pull("load", "grouped", wait_ms=500)) == (b"0", [])
+        assert (held.record.value, await client.pull("load", "grouped", wait_ms=500)) == (b"0", [])
