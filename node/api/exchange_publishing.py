@@ -18,6 +18,7 @@ from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.routing.model import DEFAULT_EXCHANGE
+from node.metadata.topics.subscription_settings import queue_settings
 from node.queues.transient.directory import reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
@@ -41,6 +42,7 @@ from node.rpc.errors import RequestRefused, bad_request, refused_of
 from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 from quorumq.v1.records_pb2 import Record
 
 __all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "RefusedByAll", "Route", "RoutedMessage"]
@@ -205,6 +207,21 @@ class ExchangePublisher:
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
         """Does the same for any number of copies, and returns the results."""
         return await answered(messages, self.submit)
+
+    def is_atomic(self, messages: Sequence[RoutedMessage]) -> bool:
+        """Returns whether `store` is all or nothing, so that a commit needs no coordinator.
+
+        That holds for a single copy, unless a full queue would turn it into a dead letter.
+        """
+        if len(messages) != 1 or messages[0].route.extra_copies:
+            return False
+        catalog = self._core.catalog
+        return not any(
+            (rules := queue_settings(queue.settings).rules) is not None
+            and rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+            for topic in filter(None, map(catalog.topic_by_id, messages[0].route.topic_ids))
+            for queue in catalog.queues_of(topic.number)
+        )
 
     @property
     def has_room(self) -> bool:

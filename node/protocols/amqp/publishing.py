@@ -272,11 +272,11 @@ class ChannelPublishing:
         new_context = self._channel.connection.new_context
         if self._publisher is None:
             self._publisher = await self._api.routing.open_publisher(new_context())
-        if acks or len(messages) > 1 or messages[0].route.extra_copies:
+        if acks or not self._publisher.is_atomic(messages):
             transactions = self._api.transactions
             await transactions.commit_buffered(self._publisher, messages, acks, new_context())
         elif refusals := _own_refusals(await self._publisher.store(messages)):
-            raise refusals[0]  # A single copy is atomic without a coordinator.
+            raise refusals[0]
 
     async def _commit_in_parts(self, messages: list[RoutedMessage], returned: bytes) -> None:
         """Serves clusters below features.TRANSACTIONS. The messages are stored before the

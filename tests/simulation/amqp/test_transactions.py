@@ -94,6 +94,22 @@ def test_a_full_queue_aborts_everything(overflow):
     simulate(scenario, nodes=1)
 
 
+def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter():
+    async def scenario(cluster):
+        channel = await with_jobs(cluster)
+        letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "b"}
+        await channel.declare("full", {**FULL, **letters, "x-overflow": "reject-publish-dlx"})
+        channel.publish("full", b"first")
+        await channel.call(m.TxCommit())
+        channel.publish("full", b"second")
+        with closes("channel", 406, "tx aborted: "):
+            await channel.call(m.TxCommit())
+        await asyncio.sleep(1)  # A dead letter would have arrived by now.
+        assert await drained(await channel.client.channel(), "b") == []
+
+    simulate(scenario, nodes=1)
+
+
 @pytest.mark.parametrize("loss", ["session", "lease"])
 def test_a_lost_message_aborts_the_commit(loss):
     async def scenario(cluster):

@@ -119,6 +119,22 @@ async def test_a_failed_send_rolls_its_transaction_back(cluster):
     assert (await cluster.queue("out")).ready_messages == 0
 
 
+@simulated()
+async def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter(cluster):
+    jms, channel = cluster.jms(), await cluster.channel()
+    letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "letters"}
+    await channel.declare("letters", durable=True)
+    arguments = {"x-max-length": 1, "x-overflow": "reject-publish-dlx", **letters}
+    await channel.declare("full", arguments, durable=True)
+    await jms.send("full", "first")
+    jms.client.begin(1)
+    await jms.send("full", "second", transaction=1)
+    with fails(Problem.ROLLED_BACK):
+        await jms.client.commit(1)
+    await asyncio.sleep(1)  # A dead letter would have arrived by now.
+    assert (await cluster.queue("letters")).ready_messages == 0
+
+
 @pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_transaction_whose_input_went_to_another_consumer_stores_nothing(cluster):

@@ -87,10 +87,10 @@ async def _store(
             await earlier
         if not publisher.has_room:
             await publisher.room()
-    if acks or len(messages) > 1:
+    if acks or not publisher.is_atomic(messages):
         await parts.api.transactions.commit_buffered(publisher, messages, acks, parts.new_context())
     elif (refused := (await publisher.store(messages))[0]) is not None:
-        raise refused  # A single copy is atomic without a coordinator.
+        raise refused
 
 
 def _with_cause(request: AckRequest, cause: str) -> AckRequest:
