@@ -99,7 +99,12 @@ class JmsFields:
 class _Details(NamedTuple):
     """Holds parsed protocol data. Records with the same data share one instance."""
 
-    stored: JmsRecordDetails
+    priority: int
+    is_persistent: bool
+    group_sequence: int
+    destination: str
+    adapter_data: bytes
+    hidden_properties: dict[str, PropertyValue]
     letters: dict[str, str]
     header_names: dict[str, str]  # of the four JMS headers, by their JMS names
 
@@ -145,35 +150,42 @@ def read_fields(record: pb.Record) -> JmsFields:
     """Returns the fields of a record from any protocol. The first header of each name counts."""
     details = _details_of(record)
     properties: dict[str, PropertyValue] = {}
-    for header in record.headers:
+    for header in record.headers[:]:  # A repeated field ends its iteration with a slow exception.
         properties.setdefault(header.name, _value_of(header))
-    fields = JmsFields(
-        group_id=_group_id(record),
-        priority=_priority(record, details),
-        timestamp_ms=record.timestamp_ms,
-        expires_at_ms=_expiration(record),
-        properties=properties,
-    )
     if details is None:
         names = [jms if jms in properties else name for jms, name in _WELL_KNOWN.items()]
         # Other protocols have no separate properties, and `type` is a common name for one.
         values = [properties.get(n) if n == "type" else properties.pop(n, None) for n in names]
-        fields.group_sequence = _sequence_in(properties.pop("JMSXGroupSeq", None))
+        message_id, correlation_id, kind, reply_to = values
+        destination, is_persistent, adapter_data = "", True, b""
+        group_sequence = _sequence_in(properties.pop("JMSXGroupSeq", None))
     else:
-        values = [properties.pop(name, None) for name in details.header_names.values()]
-        stored = details.stored
-        for header in stored.hidden_properties:
-            properties.setdefault(header.name, _value_of(header))
+        id_name, correlation_name, type_name, reply_name = details.header_names.values()
+        pop = properties.pop
+        message_id, correlation_id = pop(id_name, None), pop(correlation_name, None)
+        kind, reply_to = pop(type_name, None), pop(reply_name, None)
+        for name, value in details.hidden_properties.items():
+            properties.setdefault(name, value)
         for name, letter in details.letters.items():
             if name in properties:
                 properties[name] = _narrowed(properties[name], letter)
-        fields.destination, fields.group_sequence = stored.destination, stored.group_sequence
-        fields.is_persistent, fields.adapter_data = (
-            not stored.is_non_persistent,
-            stored.adapter_data,
-        )
-    fields.message_id, fields.correlation_id, fields.type, fields.reply_to = map(_text, values)
-    return fields
+        destination, is_persistent = details.destination, details.is_persistent
+        group_sequence, adapter_data = details.group_sequence, details.adapter_data
+    return JmsFields(
+        _text(message_id),
+        _text(correlation_id),
+        _text(kind),
+        _text(reply_to),
+        destination,
+        _group_id(record),
+        group_sequence,
+        _priority(record, details),
+        is_persistent,
+        record.timestamp_ms,
+        _expiration(record),
+        properties,
+        adapter_data,
+    )
 
 
 def is_jms_record(record: pb.Record) -> bool:
@@ -209,12 +221,11 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Callable[[str
         if details is None:
             value = None if header is None else _value_of(header)
             return UntypedText(value) if type(value) is str else value
-        if header is None:
-            header = next((h for h in details.stored.hidden_properties if h.name == name), None)
-        if header is None or name in details.header_names.values():
+        if name in details.header_names.values():
             return None
+        value = details.hidden_properties.get(name) if header is None else _value_of(header)
         letter = details.letters.get(name)
-        return _value_of(header) if letter is None else _narrowed(_value_of(header), letter)
+        return value if letter is None else _narrowed(value, letter)
 
     return lookup
 
@@ -231,7 +242,7 @@ def _well_known_text(
 
 
 def _priority(record: pb.Record, details: _Details | None) -> int:
-    return min(record.priority if details is None else details.stored.priority, PRIORITY_MAX)
+    return min(record.priority if details is None else details.priority, PRIORITY_MAX)
 
 
 def _group_id(record: pb.Record) -> str | None:
@@ -244,7 +255,7 @@ def _group_id(record: pb.Record) -> str | None:
 def _group_sequence(record: pb.Record, details: _Details | None) -> int:
     """Other protocols set the header `JMSXGroupSeq`, to close a group with a negative number."""
     if details is not None:
-        return details.stored.group_sequence
+        return details.group_sequence
     header = next((one for one in record.headers if one.name == "JMSXGroupSeq"), None)
     return 0 if header is None else _sequence_in(_value_of(header))
 
@@ -268,9 +279,9 @@ _JMS_HEADERS: dict[str, Callable[[pb.Record, _Details | None, int], object]] = {
     "JMSExpiration": lambda record, _, __: _expiration(record),
     "JMSXGroupID": lambda record, _, __: _group_id(record),
     "JMSXGroupSeq": lambda record, details, _: JavaInt(_group_sequence(record, details)),
-    "JMSDestination": lambda _, details, __: (details and details.stored.destination) or None,
+    "JMSDestination": lambda _, details, __: (details and details.destination) or None,
     "JMSDeliveryMode": lambda _, details, __: (
-        "NON_PERSISTENT" if details and details.stored.is_non_persistent else "PERSISTENT"
+        "NON_PERSISTENT" if details and not details.is_persistent else "PERSISTENT"
     ),
     "JMSRedelivered": lambda _, __, count: count > 1,
     "JMSXDeliveryCount": lambda _, __, count: JavaInt(count),
@@ -292,8 +303,16 @@ def _parsed_details(data: bytes) -> _Details | None:
     except DecodeError:
         return None
     bits = stored.well_known_headers
+    hidden: dict[str, PropertyValue] = {}
+    for header in stored.hidden_properties:
+        hidden.setdefault(header.name, _value_of(header))
     return _Details(
-        stored,
+        stored.priority,
+        not stored.is_non_persistent,
+        stored.group_sequence,
+        stored.destination,
+        stored.adapter_data,
+        hidden,
         {entry[1:]: entry[:1] for entry in stored.narrow_types},
         {jms: n if bits >> bit & 1 else jms for bit, (jms, n) in enumerate(_WELL_KNOWN.items())},
     )
