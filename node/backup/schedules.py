@@ -17,6 +17,7 @@ def rewind_schedules(last: BackupCatalog, first: BackupCatalog) -> None:
         later = rows.get((row.kind, row.name))
         if row.kind == SCHEDULE_KIND and (later is None or later.number == row.number):
             rows[row.kind, row.name] = row
-    objects = BackupCatalog(objects=sorted(rows.values(), key=lambda row: row.number)).objects
+    ordered = sorted(rows.values(), key=lambda row: row.number)
+    objects = BackupCatalog(objects=ordered).objects  # a copy, which outlives the deletion
     del last.objects[:]
     last.objects.extend(objects)

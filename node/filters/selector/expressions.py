@@ -87,7 +87,8 @@ def junction(operands: Sequence[Expression], *, decisive: bool) -> Expression:
     def evaluate(lookup: Lookup) -> bool | None:
         result: bool | None = not decisive
         for one in evaluations:
-            if (value := one(lookup)) is decisive:
+            value: object = one(lookup)
+            if value is decisive:
                 return decisive
             if value is None:
                 result = None
