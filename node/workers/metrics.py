@@ -22,7 +22,7 @@ LARGEST = frozenset(
         *("subscription_oldest_unsettled_seconds", "subscription_delay_seconds"),
         *("subscription_polled", "subscription_consumers", "rocksdb_level0_files"),
         *("transaction_oldest_open_seconds", "topic_oldest_transaction_seconds"),
-        "rocksdb_immutable_memtables",
+        *("rocksdb_immutable_memtables", "schedule_overdue_seconds"),
     )
 )
 SMALLEST = frozenset(
