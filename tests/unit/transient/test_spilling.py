@@ -53,19 +53,21 @@ async def observe(seed, config, queue_bytes_max):
     host.files.latency_s = 0.00001
     queue, seen, taken = host.queue(**config), [], []
     receiver = await RecordingReceiver.of(queue, prefetch=3)
+    # Such a queue takes no part in transactions, so its messages are never COMMITTED.
+    dispositions = [one for one in Disposition if one is not Disposition.COMMITTED]
     for step in range(600):
         if (choice := draw.random()) < 0.7:
             value = (b"%d" % step).ljust(draw.randrange(900))
             ttl_ms = draw.choice([0, 0, 0, 40_500])
             seen += put(queue, value, priority=draw.randrange(4), ttl_ms=ttl_ms)
         elif choice < 0.85:
-            receiver.settle(draw.choice(list(Disposition)))
+            receiver.settle(draw.choice(dispositions))
         elif choice < 0.94:
             message, _ = await queue.take()
             seen.append(message and message.record.value)
             taken += [message.receipt] if message else []
         elif choice < 0.995:
-            queue.settle(taken, draw.choice(list(Disposition)))
+            queue.settle(taken, draw.choice(dispositions))
             taken = []
         else:
             seen.append(queue.purge())
