@@ -259,7 +259,6 @@ class Services:
         admission, logins = self._access_control(cluster, access, counters, options)
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
-        readers = TopicReaders(self._reading, router.catalog, wall_ms, self._tasks)
         fetching = FetchService(router, self._offsets, self._reading)
         coordinator = GroupCoordinator(cluster, router, access, self._objects, self._tasks)
         return BrokerApi(
@@ -290,9 +289,7 @@ class Services:
             queues=(queues := QueueApi(self._queues, admission)),
             routing=RoutingApi(self._routing, queues, admission, usage, disk),
             consuming=ConsumingApi(admission),
-            destinations=DestinationApi(
-                self._queues, self._routing, router, admin, readers, admission, cluster.on_change
-            ),
+            destinations=self._destinations(cluster, router, admin, admission),
             groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
             stream_groups=self._stream_groups,
@@ -303,6 +300,20 @@ class Services:
             logins=logins,
             usage=usage,
             wall_ms=wall_ms,
+        )
+
+    def _destinations(
+        self, cluster: Cluster, router: PartitionRouter, admin: AdminService, admission: Admission
+    ) -> DestinationApi:
+        return DestinationApi(
+            self._queues,
+            self._routing,
+            router,
+            admin,
+            TopicReaders(self._reading, router.catalog, cluster.time.now_ms, self._tasks),
+            admission,
+            dead_letters=self._consuming.dead_letters.exchanges,
+            on_change=cluster.on_change,
         )
 
     def _schedules(

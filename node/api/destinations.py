@@ -28,6 +28,7 @@ from node.api.following import FollowingApi
 from node.api.named_queues import NamedQueueApi
 from node.api.rules import CREATE_TOPIC, AccessRule, denied, missing_right
 from node.auth.permissions import Action, Permission
+from node.consume.dead_letters.exchange_router import DeadLetterRouter, dead_letter
 from node.consume.queue.config import subscription_config_of
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing.model import DEFAULT_EXCHANGE
@@ -51,7 +52,12 @@ from node.rpc.errors import RequestRefused
 from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import Earliest, StartPosition
-from quorumq.v1.queues_pb2 import DeleteQueueRequest, QueueConfig
+from quorumq.v1.queues_pb2 import (
+    DEATH_REASON_REJECTED,
+    DeathOrigin,
+    DeleteQueueRequest,
+    QueueConfig,
+)
 from quorumq.v1.records_pb2 import Record
 
 __all__ = ["DestinationApi", "ExclusiveQueue", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
@@ -101,6 +107,8 @@ class DestinationApi:
         admin: AdminService,
         readers: TopicReaders,
         admission: Admission,
+        *,
+        dead_letters: DeadLetterRouter,
         on_change: Callable[[Callable[[object], None]], None],
     ) -> None:
         self.directory = DestinationDirectory(
@@ -119,6 +127,7 @@ class DestinationApi:
             "DeleteTopic", self._delete_unused_topic, AccessRule(Action.DELETE, "name")
         )
         self._admin = admin
+        self._dead_letters = dead_letters
         self._named = NamedQueueApi(queues, admission)
         self._watchers: dict[Callable[[], None], None] = {}
         self._is_change_due = False
@@ -168,13 +177,26 @@ class DestinationApi:
         with AS_REFUSALS:
             return (await self._admin.partitions.get_record(request, context)).record
 
+    async def store_dead_letter(
+        self, record: Record, queue: str, origin: DeathOrigin, context: RequestContext
+    ) -> None:
+        """Adds a record that the caller holds and has rejected to ActiveMQ.DLQ, which must be open.
+
+        It needs no right, like the dead-lettering of a queue, and modifies the record.
+        """
+        topic = self._catalog.topic_by_name(origin.topic)
+        letter = dead_letter(record, queue, DEATH_REASON_REJECTED, origin, DEAD_LETTER_QUEUE)
+        await self._dead_letters.route_held(
+            context.namespace, DEFAULT_EXCHANGE, topic.topic_id if topic else "", letter
+        )
+
     # --- sending ---------------------------------------------------------------------------------
 
     def queue_target(self, namespace: str, name: str) -> SendTarget | None:
         """Returns None unless a replicated or exclusive queue of this name is ready."""
         if (queue := self.directory.queue(namespace, name)) is not None:
             topic = self._catalog.topic_by_id(queue.topic_id)
-            is_ready = not queue.is_opening and not self._lacks_dead_letter_queue(namespace, queue)
+            is_ready = not queue.is_opening and not self.lacks_dead_letter_queue(namespace, queue)
             return self._topic_target(namespace, topic) if topic and is_ready else None
         if (target := reply_target(name) or self.directory.exclusive(namespace, name)) is None:
             return None
@@ -198,7 +220,7 @@ class DestinationApi:
         with AS_REFUSALS:
             key = _key(name, context)
             queue = await self._queues.declarations.find(key, context, fresh=False)
-            if queue is not None and self._lacks_dead_letter_queue(context.namespace, queue):
+            if queue is not None and self.lacks_dead_letter_queue(context.namespace, queue):
                 await self.open_dead_letter_queue(context)
             return queue
 
@@ -373,9 +395,12 @@ class DestinationApi:
             takes_priorities=bool(settings.limits.features & FEATURES["priority"]),
         )
 
-    def _lacks_dead_letter_queue(self, namespace: str, queue: NamedQueue) -> bool:
-        is_ours = queue.subscription_config.policy.dead_letter_routing_key == DEAD_LETTER_QUEUE
-        return is_ours and self.directory.queue(namespace, DEAD_LETTER_QUEUE) is None
+    def lacks_dead_letter_queue(self, namespace: str, queue: NamedQueue) -> bool:
+        """Returns whether the queue sends its dead letters to an ActiveMQ.DLQ that is missing."""
+        key = effective_config(queue.subscription_config).dead_letter_routing_key
+        return (
+            key == DEAD_LETTER_QUEUE and self.directory.queue(namespace, DEAD_LETTER_QUEUE) is None
+        )
 
     async def _change(
         self,

@@ -211,6 +211,9 @@ async def _other_meaning(typed: str, client: Client) -> str | None:
         queues = await client.routing.list_queues(namespace=namespace, prefix=name)
         if any(one.name == name and not one.topic for one in queues):
             return "it is an exclusive queue, which has no topic. See `quorumq queue describe`"
+        for one in queues:
+            if one.name == name:
+                return f"it is a queue in the topic {one.topic}. See `quorumq queue describe`"
         exchanges = await client.routing.list_exchanges(namespace=namespace, prefix=name)
         if any(one.name == name for one in exchanges):
             return (

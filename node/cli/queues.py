@@ -124,6 +124,14 @@ def command() -> None:
 @namespace_option
 @_with_settings
 @click.option(
+    "--partitions",
+    type=_UINT32,
+    help="Number of partitions. Order, priorities and limits apply to each. Default: 1.",
+)
+@click.option(
+    "--replication-factor", type=_UINT32, help="Number of replicas per partition of a new queue."
+)
+@click.option(
     "--policy",
     multiple=True,
     metavar="NAME=VALUE",
@@ -139,6 +147,8 @@ def create(
     namespace: str,
     policy: tuple[str, ...],
     no_policy: bool,
+    partitions: int | None,
+    replication_factor: int | None,
     **given: Any,
 ) -> None:
     """Create a queue. Succeeds if a queue with the same settings already exists."""
@@ -152,7 +162,12 @@ def create(
     declared = run(
         ctx,
         lambda client: client.routing.declare_queue(
-            name, namespace=namespace, config=config, policy=overrides
+            name,
+            namespace=namespace,
+            config=config,
+            policy=overrides,
+            partitions=partitions,
+            replication_factor=replication_factor,
         ),
         changes=True,
     )

@@ -43,11 +43,12 @@ from node.records.ingest import (
 )
 from node.v1.jms_record_pb2 import JmsRecordDetails
 from quorumq.v1 import records_pb2 as pb
-from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED
+from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DeathHistory
 
 JMS_PROTOCOL = b"\x05"
 DEFAULT_PRIORITY = 4
 FAILURE_CAUSE = "dlqDeliveryFailureCause"
+EXPIRED_CAUSE = "Message Expired"
 # The broker appends headers of its own. Further properties are stored in the protocol data.
 _PROPERTY_HEADERS_MAX = HEADERS_MAX - 100
 _CACHED_DETAILS_BYTES_MAX = 512
@@ -193,12 +194,10 @@ def is_jms_record(record: pb.Record) -> bool:
     return _details_of(record) is not None
 
 
-def failure_cause(record: pb.Record) -> str | None:
+def failure_cause(history: DeathHistory) -> str:
     """Returns the property `FAILURE_CAUSE` of a record that its queue has dead-lettered."""
-    if (history := deaths_of(record)) is None:
-        return None
     is_expired = history.deaths[0].reason == DEATH_REASON_EXPIRED
-    return "Message Expired" if is_expired else history.origin.reason or "rejected"
+    return EXPIRED_CAUSE if is_expired else history.origin.reason or "rejected"
 
 
 def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Callable[[str], object]:
@@ -215,8 +214,8 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Callable[[str
                 return _well_known_text(name, headers, details)
             if (read := _JMS_HEADERS.get(name)) is not None:
                 return read(record, details, delivery_count)
-        if name == FAILURE_CAUSE and (cause := failure_cause(record)) is not None:
-            return cause
+        if name == FAILURE_CAUSE and (history := deaths_of(record)) is not None:
+            return failure_cause(history)
         header = headers.get(name)
         if details is None:
             value = None if header is None else _value_of(header)

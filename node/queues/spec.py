@@ -55,10 +55,13 @@ class QueueChange:
 def spec_of(request: DeclareQueueRequest) -> QueueSpec:
     """Raises RequestRefused BAD_CONFIG."""
     check_config(request.config, request.policy)
+    topic_config = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_count=_DEDUP_IDS_MAX)
+    if request.HasField("partitions"):
+        topic_config.partitions = request.partitions
+    if request.HasField("replication_factor"):
+        topic_config.replication_factor = request.replication_factor
     return QueueSpec(
         subscription_config=subscription_config_of(request.config, request.policy),
-        topic_config=pb.TopicConfig(
-            record_bytes_max=BYTES_LIMIT, dedup_window_count=_DEDUP_IDS_MAX
-        ),
+        topic_config=topic_config,
         policy=request.policy if request.HasField("policy") else None,
     )

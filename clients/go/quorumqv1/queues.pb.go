@@ -829,13 +829,15 @@ func (x *MessageMeter) GetPerSecond() float64 {
 }
 
 type DeclareQueueRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Config        *QueueConfig           `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
-	Policy        *QueueConfig           `protobuf:"bytes,4,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Namespace         string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Config            *QueueConfig           `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
+	Policy            *QueueConfig           `protobuf:"bytes,4,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
+	Partitions        *uint32                `protobuf:"varint,5,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
+	ReplicationFactor *uint32                `protobuf:"varint,6,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *DeclareQueueRequest) Reset() {
@@ -894,6 +896,20 @@ func (x *DeclareQueueRequest) GetPolicy() *QueueConfig {
 		return x.Policy
 	}
 	return nil
+}
+
+func (x *DeclareQueueRequest) GetPartitions() uint32 {
+	if x != nil && x.Partitions != nil {
+		return *x.Partitions
+	}
+	return 0
+}
+
+func (x *DeclareQueueRequest) GetReplicationFactor() uint32 {
+	if x != nil && x.ReplicationFactor != nil {
+		return *x.ReplicationFactor
+	}
+	return 0
 }
 
 type DeclareQueueResponse struct {
@@ -1526,13 +1542,19 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\fMessageMeter\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x1d\n" +
 	"\n" +
-	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xb9\x01\n" +
+	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xb8\x02\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
 	"\x06config\x18\x03 \x01(\v2\x17.quorumq.v1.QueueConfigR\x06config\x124\n" +
-	"\x06policy\x18\x04 \x01(\v2\x17.quorumq.v1.QueueConfigH\x00R\x06policy\x88\x01\x01B\t\n" +
-	"\a_policy\"l\n" +
+	"\x06policy\x18\x04 \x01(\v2\x17.quorumq.v1.QueueConfigH\x00R\x06policy\x88\x01\x01\x12#\n" +
+	"\n" +
+	"partitions\x18\x05 \x01(\rH\x01R\n" +
+	"partitions\x88\x01\x01\x122\n" +
+	"\x12replication_factor\x18\x06 \x01(\rH\x02R\x11replicationFactor\x88\x01\x01B\t\n" +
+	"\a_policyB\r\n" +
+	"\v_partitionsB\x15\n" +
+	"\x13_replication_factor\"l\n" +
 	"\x14DeclareQueueResponse\x12+\n" +
 	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\x12'\n" +
 	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"Y\n" +

@@ -98,13 +98,16 @@ class Routing(ServiceCalls):
         namespace: str = "default",
         config: queues_pb2.QueueConfig | None = None,
         policy: queues_pb2.QueueConfig | None = None,
+        partitions: int | None = None,
+        replication_factor: int | None = None,
         **settings: int | timedelta | str | None,
     ) -> queues_pb2.DeclareQueueResponse:
         """Creates a queue unless it exists. Raises AlreadyExists if it has other settings.
 
         `settings` are fields of QueueConfig, such as `length_max=1000, overflow="reject-publish"`.
         Without `config`, the queue is durable by default. `policy` replaces the settings that apply
-        although declarations do not name them."""
+        although declarations do not name them. `partitions` and `replication_factor` are those of
+        the topic that is created for the queue."""
         if isinstance(overflow := settings.get("overflow"), str):
             _check_choice("overflow", overflow, OVERFLOWS)
             settings["overflow"] = OVERFLOWS[overflow]
@@ -112,7 +115,12 @@ class Routing(ServiceCalls):
         if config is not None:
             wanted.MergeFrom(config)
         request = queues_pb2.DeclareQueueRequest(
-            name=name, namespace=namespace, config=wanted, policy=policy
+            name=name,
+            namespace=namespace,
+            config=wanted,
+            policy=policy,
+            partitions=partitions,
+            replication_factor=replication_factor,
         )
         response = await self._call(methods.DECLARE_QUEUE, request)
         if not response.already_existed:

@@ -7,7 +7,9 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from weakref import WeakValueDictionary
 
 from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -75,6 +77,23 @@ def dead_letter(
     return RoutedLetter(record, frozenset(cycle_queues(history)), reason == DEATH_REASON_EXPIRED)
 
 
+@dataclass(eq=False)
+class _HeldLetters:
+    """Lists the letters of one origin that are not stored yet, in the order of their callers."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    waiting: dict[object, RoutedLetter] = field(default_factory=dict)
+
+    def next_batch(self) -> dict[object, RoutedLetter]:
+        batch, size = dict[object, RoutedLetter](), 0
+        for key, letter in islice(self.waiting.items(), BATCH_RECORDS):
+            size += letter.record.ByteSize()
+            if batch and size > BATCH_BYTES:
+                break
+            batch[key] = letter
+        return batch
+
+
 class DeadLetterRouter:
     """Serves all queues of a node.
 
@@ -109,6 +128,7 @@ class DeadLetterRouter:
         # Numbers start again with each process, which therefore is an origin of its own.
         self._process = f"memory of node {router.node_id} since {wall_ms()}"
         self._next_number = 1
+        self._held_turns: WeakValueDictionary[str, _HeldLetters] = WeakValueDictionary()
 
     async def spend(self, cost_us: int) -> None:
         """Waits until the node's work budget allows this much."""
@@ -272,6 +292,27 @@ class DeadLetterRouter:
             letter = dead_letter(Record.FromString(data), queue, reason, origin, routing_key)
             pending.append((letter, size))
 
+    async def route_held(
+        self, namespace: str, exchange: str, source_id: str, letter: RoutedLetter
+    ) -> None:
+        """Routes a record that a consumer on this node still holds, for a queue that would drop it.
+
+        `source_id` is the id of its topic, if it has one. Raises RequestRefused.
+        """
+        # A partition takes a number for a repeat once it has stored a higher one of that origin.
+        source = f"{source_id} held in {namespace} for {exchange} in the {self._process}"
+        held, key = self._held_turns.setdefault(source, _HeldLetters()), object()
+        held.waiting[key] = letter
+        try:
+            async with held.turn:
+                while key in held.waiting:
+                    batch = held.next_batch()
+                    await self._route_numbered(namespace, exchange, source, list(batch.values()))
+                    for stored in batch:
+                        held.waiting.pop(stored, None)
+        finally:
+            held.waiting.pop(key, None)
+
     async def _route_pending(self, namespace: str, exchange: str) -> None:
         pending = self._pending[namespace, exchange]
         while pending:
@@ -291,7 +332,18 @@ class DeadLetterRouter:
     async def _route_from_memory(
         self, namespace: str, exchange: str, letters: Sequence[RoutedLetter]
     ) -> None:
-        origin = DeadLetterOrigin(f"{self._process} to {exchange}", 0, "", self._next_number)
+        try:
+            source = f"{self._process} to {exchange}"
+            await self._route_numbered(namespace, exchange, source, letters)
+        except RequestRefused as refused:
+            self._counters.lost_dead_letters += len(letters)
+            logger.warning("dead letters for exchange %r may be lost: %s", exchange, refused)
+
+    async def _route_numbered(
+        self, namespace: str, exchange: str, source: str, letters: Sequence[RoutedLetter]
+    ) -> None:
+        """Makes several attempts, and raises the refusal of the last."""
+        origin = DeadLetterOrigin(source, 0, "", self._next_number)
         self._next_number += len(letters)
         is_upgraded = self._router.catalog.counters.machine_version >= features.ROUTED_LETTERS
         for attempt in range(1, _MEMORY_ATTEMPTS_MAX + 1):
@@ -304,11 +356,9 @@ class DeadLetterRouter:
                     uses_publisher=not is_upgraded,
                     is_upgraded=is_upgraded,
                 )
-            except RequestRefused as refused:
+            except RequestRefused:
                 # Without an origin, a repeat would be stored again.
                 if not is_upgraded or attempt == _MEMORY_ATTEMPTS_MAX:
-                    self._counters.lost_dead_letters += len(letters)
-                    text = "dead letters for exchange %r may be lost: %s"
-                    return logger.warning(text, exchange, refused)
+                    raise
             await asyncio.sleep(retry_after_s(attempt))
         return None

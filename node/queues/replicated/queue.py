@@ -60,7 +60,9 @@ class ReplicatedServices:
         if spec.config is not None:
             await self.router.ensure_cluster_version(features.DECLARED_QUEUES)
             topic = self.router.catalog.topic_by_name(key)
-            if topic is not None and topic.partitions > 1:
+            if topic is not None:
+                _refuse_other_partitions(name, topic.partitions, spec)
+            if (spec.topic_config.partitions if topic is None else topic.partitions) > 1:
                 refuse_lifetime(spec.config, "config")
                 refuse_lifetime(spec.subscription_config.policy, "policy")
         row = await self.declarations.declare(key, name, spec, call)
@@ -122,6 +124,7 @@ class ReplicatedQueue:
         if info is None or spec.config is None:
             return info
         _refuse_other(row, spec.config)
+        _refuse_other_partitions(row.name, row.partitions, spec)
         if spec.policy is not None and spec.policy != row.subscription_config.policy:
             await self._services.declarations.update(
                 row.key, _policy_change(row, spec.policy), call
@@ -273,6 +276,16 @@ def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
     if not queue.subscription_config.HasField("declared"):
         current.durable = asked.durable  # Its creator had no such choice.
     refuse_other_config(queue.name, asked=asked, current=current)
+
+
+def _refuse_other_partitions(name: str, current: int, spec: QueueSpec) -> None:
+    if spec.topic_config.HasField("partitions") and spec.topic_config.partitions != current:
+        text = f"received {spec.topic_config.partitions} but current is {current}"
+        raise RequestRefused(
+            "ALREADY_EXISTS",
+            f"the topic of queue {name!r} exists with another number of partitions: {text}",
+            violations=[("partitions", text)],
+        )
 
 
 def _policy_change(

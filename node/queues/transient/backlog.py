@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from node.queues.transient.spill import SpillPage
 
@@ -66,6 +67,17 @@ class SpilledRun:
 ReadyEntry = HeldMessage | SpilledRun
 
 
+class ReadySpan(NamedTuple):
+    """Describes a `HeldMessage` or a `SpilledRun` at one moment."""
+
+    place: int
+    length: int
+    data: bytes
+    page: SpillPage | None
+    first_index: int
+    deliveries: int
+
+
 class ReadyMessages:
     """Keeps messages by priority and arrival, so that a requeued one returns to its place.
 
@@ -92,6 +104,15 @@ class ReadyMessages:
     def entries(self) -> list[tuple[int, ReadyEntry]]:
         """Returns a copy of the heap."""
         return self._heap.copy()
+
+    def spans(self) -> list[ReadySpan]:
+        """Returns the messages in their order, in a form that later deliveries do not change."""
+        return [
+            ReadySpan(one.place, 1, one.data, one.page, one.index, one.deliveries)
+            if isinstance(one, HeldMessage)
+            else ReadySpan(one.place, one.count, b"", one.page, one.index, 0)
+            for one in sorted(self._live(), key=lambda one: one.place)
+        ]
 
     def next_place(self, priority: int) -> int:
         arrivals = self._arrivals[priority] = self._arrivals.get(priority, 0) + 1

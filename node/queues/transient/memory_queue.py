@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Protocol
@@ -36,6 +36,7 @@ _DROPS_PER_TURN = 2_000
 # The head of a queue does not advance while this many of its dead letters wait.
 DEAD_LETTERS_MAX = 10_000
 _DEAD_LETTER_PAUSE_S = 0.02
+_BROWSED_PER_TURN = 200
 
 
 class InMemoryQueueHost(Protocol):
@@ -242,6 +243,26 @@ class InMemoryQueue:
             self._resumed.clear()
             await self._resumed.wait()
         raise self._deleted()
+
+    async def browse(self) -> AsyncIterator[SourcedMessage]:
+        """Yields the messages that are ready now, and leaves them in the queue. Their receipts are
+        their places. It may skip those that are consumed meanwhile."""
+        seen = 0
+        for span in self._ready.spans():
+            for step in range(span.length):
+                if (seen := seen + 1) % _BROWSED_PER_TURN == 0:
+                    await asyncio.sleep(0)
+                data, page = span.data, span.page
+                if page is not None:
+                    while page.entries is None and page.live and not page.is_lost:
+                        self._resumed.clear()
+                        self._load(page)
+                        await self._resumed.wait()
+                    if page.entries is None:
+                        break
+                    data = page.entries[span.first_index + step][0]
+                place = 0, abs(span.place + step)
+                yield SourcedMessage(Record.FromString(data), span.deliveries + 1, place)
 
     async def count_ready(self) -> int:
         return len(self._ready)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from node.consume.push.source import ConsumerOptions, MessageSource
+from collections.abc import AsyncIterator
+
+from node.consume.push.source import ConsumerOptions, MessageSource, SourcedMessage
 from node.consume.queue.config import refuse_other_config
 from node.queues.handle import deletion_refusal
 from node.queues.replicated.directory import SUBSCRIPTION
@@ -54,6 +56,9 @@ class ExclusiveQueue:
 
     def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
         return self._own()
+
+    def browse(self) -> AsyncIterator[SourcedMessage]:
+        return self._own().browse()
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
         if (owned := self._owned) is not None:

@@ -161,3 +161,33 @@ async def test_closing_returns_what_a_transaction_has_acknowledged(cluster):
     consumer.subscription.acknowledge((await consumer.take(2))[0].tag, transaction=1)
     await jms.client.close()
     assert await (await cluster.jms().subscribe("q")).bodies(2) == ["1", "2"]
+
+
+@pytest.mark.longer
+@simulated()
+async def test_a_temporary_queue_is_browsed_in_memory_and_on_disk(cluster):
+    jms, name = cluster.jms(), "temp-queue://ID:a:1"
+    await jms.client.create_temporary(parse_destination(name))
+    for number in range(56):
+        await jms.send(name, bytes(1 << 20), properties={"n": number})
+    await cluster.until(lambda: cluster.nodes[1].spill_files.files, "spilled pages")
+    for selector, expected in (("", range(56)), ("n % 2 = 1", range(1, 56, 2))):
+        browser = await jms.subscribe(name, is_browser=True, is_auto_ack=True, selector=selector)
+        await cluster.until(lambda browser=browser: browser.is_browsed, "the end")
+        assert [one.message.properties["n"] for one in browser.received] == list(expected)
+    with fails(Problem.INVALID_DESTINATION):
+        await cluster.jms().subscribe(name, is_browser=True)
+    assert len(await (await jms.subscribe(name)).take(56)) == 56
+
+
+@simulated()
+async def test_the_dead_letter_of_a_temporary_queue_names_it(cluster):
+    jms, name = cluster.jms(), "temp-queue://ID:a:1"
+    await jms.client.create_temporary(parse_destination(name))
+    await jms.send(name, "bad")
+    consumer = await jms.subscribe(name)
+    consumer.subscription.poison((await consumer.take())[0].tag, cause="boom")
+    await jms.flush()
+    (letter,) = await (await jms.subscribe(DLQ)).take()
+    assert str(letter.message.original_destination) == name
+    assert letter.message.properties == {"dlqDeliveryFailureCause": "boom"}

@@ -318,3 +318,12 @@ async def test_a_topic_without_dedup_ids_and_priorities_takes_messages(cluster):
     jms = cluster.jms()
     await jms.send("q", *NUMBERS, may_be_repeated=True)
     assert sorted(await (await jms.subscribe("q")).bodies(50)) == sorted(NUMBERS)
+
+
+@simulated()
+async def test_a_selector_sees_the_cause_that_is_delivered(cluster):
+    jms = cluster.jms()
+    await jms.send("q", "late", expires_at_ms=cluster.now_ms() + 500)
+    selector = "dlqDeliveryFailureCause = 'Message Expired'"
+    (letter,) = await (await jms.subscribe(DLQ, selector=selector)).take()
+    assert letter.message.properties["dlqDeliveryFailureCause"] == "Message Expired"

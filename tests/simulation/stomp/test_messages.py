@@ -274,3 +274,38 @@ def test_subscriptions_may_share_an_id_and_leave_out_their_own_messages():
             await client.ack(message)
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("version", ["1.0", "1.2"])
+def test_a_subscription_without_a_client_id_is_not_durable(version):
+    async def scenario(cluster):
+        client = await cluster.connect(1, version)
+        for name in ("kept", "removed"):
+            await client.subscribe("/topic/a", id=name, activemq={"subscriptionName": name})
+        await client.call("UNSUBSCRIBE", id="removed", **{"activemq.subscriptionName": "removed"})
+        await client.publish("/topic/a", b"live")
+        assert [one["subscription"] for one in await client.take_within(2)] == ["kept"]
+        client.drop()
+        await asyncio.sleep(1)
+        catalog = cluster.brokers()[0].catalog
+        assert not catalog.subscriptions_of(catalog.topic_by_name("default/a").number)
+
+    simulate(scenario)
+
+
+def test_a_cron_schedule_fires_every_minute():
+    async def scenario(cluster):
+        client, clock = await cluster.connect(), cluster.nodes[1].clock
+        await client.subscribe("/queue/a")
+        client.request(
+            "SEND", b"tick", destination="/queue/a", **{"AMQ_SCHEDULED_CRON": "* * * * *"}
+        )
+        minutes = []
+        for _ in range(2):
+            await cluster.until(lambda: client.messages, "an occurrence", within_s=65)
+            (message,) = await client.take()
+            assert (message.body, clock.wall_ms() % 60_000 < 3_000) == (b"tick", True)
+            minutes.append(clock.wall_ms() // 60_000)
+        assert minutes[1] == minutes[0] + 1
+
+    simulate(scenario)

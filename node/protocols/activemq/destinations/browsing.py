@@ -9,8 +9,10 @@ from functools import partial
 from typing import Any
 
 from node.api.consuming import Disposition, SourcedMessage
-from node.api.destinations import NamedQueue
+from node.api.destinations import ExclusiveQueue, NamedQueue
 from node.api.topology import BYTES_LIMIT
+from node.filters.jms_fields import selector_lookup
+from node.filters.selector import Selector
 from node.protocols.activemq.destinations.feeds import Feed
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.rpc.errors import RequestRefused
@@ -74,26 +76,40 @@ async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> 
     return True
 
 
+async def replicated_messages(
+    parts: ClientParts, queue: NamedQueue, selector: str
+) -> AsyncIterator[SourcedMessage]:
+    async for found in browse(parts, browse_request(queue, _UNSETTLED, selector)):
+        count = found.delivery_count + (found.state != pb.RECORD_STATE_LEASED)
+        yield SourcedMessage(found.record, count, (found.partition, found.offset))
+
+
+async def temporary_messages(
+    queue: ExclusiveQueue, selector: Selector | None
+) -> AsyncIterator[SourcedMessage]:
+    async for sourced in queue.browse():
+        record, count, _ = sourced
+        if selector is None or selector.matches(selector_lookup(record, count)):
+            yield sourced
+
+
 class Browser:
     """Feeds a subscription with the messages of one queue. It is its own `FeedSource`."""
 
-    def __init__(self, parts: ClientParts, queue: NamedQueue, feed: Feed, selector: str) -> None:
+    def __init__(self, messages: AsyncIterator[SourcedMessage], feed: Feed) -> None:
         self.source = self
-        self._parts = parts
-        self._request = browse_request(queue, _UNSETTLED, selector)
+        self._messages = messages
         self._feed = feed
         self._woken = asyncio.Event()
         self._is_running = True
 
     async def run(self) -> None:
         """Raises RequestRefused."""
-        async for found in browse(self._parts, self._request):
+        async for sourced in self._messages:
             while self._feed.room() <= 0:
                 self._woken.clear()
                 await self._woken.wait()
-            count = found.delivery_count + (found.state != pb.RECORD_STATE_LEASED)
-            place = found.partition, found.offset
-            self._feed.deliver(SourcedMessage(found.record, count, place))
+            self._feed.deliver(sourced)
         self._is_running = False
 
     def wake(self) -> None:

@@ -63,7 +63,7 @@ class Client:
         self._parts = parts
         self._api = parts.api.destinations
         self._sender = Sender(parts, targets)
-        self._settlements = Settlements(parts, self._sender.store_dead_letter)
+        self._settlements = Settlements(parts)
         self._transactions = OpenTransactions(budget)
         self._temporaries = OwnTemporaries(parts)
         self._watch = watch

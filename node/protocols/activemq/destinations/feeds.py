@@ -22,6 +22,7 @@ class Delivered(NamedTuple):
     feed: Feed
     receipt: Any
     message_id: str
+    delivery_count: int
     record: Record | None
 
 
@@ -145,7 +146,8 @@ class Feed:
             return
         self.held += not self.is_auto_ack
         kept = record if self.drops_rejected and not self.origin.topic else None
-        self._sink.accept(message, Delivered(self, receipt, message.message_id, kept), count - 1)
+        delivered = Delivered(self, receipt, message.message_id, count, kept)
+        self._sink.accept(message, delivered, count - 1)
 
     def cancelled(self, why: RequestRefused) -> None:
         self._consumption = None

@@ -13,22 +13,27 @@ from node.api.exchange_publishing import EXCHANGE_HEADER
 from node.api.records import DEATHS_HEADER, NUMBER_MAX, WireProtocol, deaths_of
 from node.api.schedules import DUE_HEADER, ID_HEADER, NUMBER_HEADER
 from node.filters.java_values import PropertyValue
-from node.filters.jms_fields import JmsFields, read_fields, write_fields
+from node.filters.jms_fields import (
+    FAILURE_CAUSE,
+    JmsFields,
+    failure_cause,
+    read_fields,
+    write_fields,
+)
 from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.message import BodyType, Message, Nested
-from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED
 from quorumq.v1.records_pb2 import Record
 
 JOB_ID = "scheduledJobId"
 DELAY, PERIOD = "AMQ_SCHEDULED_DELAY", "AMQ_SCHEDULED_PERIOD"
 REPEAT, CRON = "AMQ_SCHEDULED_REPEAT", "AMQ_SCHEDULED_CRON"
-FAILURE_CAUSE = "dlqDeliveryFailureCause"
 REPORT_TYPE = "Advisory"  # of the messages that describe a job to a browsing client
 
 _BODY_TYPES = {kind.value: kind for kind in BodyType}
 _PLAIN = {kind: bytes([kind]) for kind in BodyType}
 _TEXT_TYPES = ("text/", "application/json", "application/xml")
+_TEMPORARY_PREFIX = "temp-queue://"
 _ID_BYTES_MAX = 200
 _CACHED_BYTES_MAX = 256
 
@@ -167,14 +172,13 @@ def _describe_death(message: Message, record: Record, details: _Details) -> None
         return
     properties, death = message.properties, history.deaths[0]
     del properties[DEATHS_HEADER]
-    if not death.queue.startswith(DURABLE_PREFIX) and message.destination.name != death.queue:
+    if death.queue.startswith(_TEMPORARY_PREFIX):
+        message.original_destination = parse_destination(death.queue)
+    elif not death.queue.startswith(DURABLE_PREFIX) and message.destination.name != death.queue:
         message.original_destination = Destination(Kind.QUEUE, death.queue)
     if details.expires_at_ms:
         properties["originalExpiration"] = details.expires_at_ms
-    cause = history.origin.reason or "rejected"
-    if death.reason == DEATH_REASON_EXPIRED:
-        cause = f"Message Expired. Expiration:{details.expires_at_ms}"
-    properties[FAILURE_CAUSE] = cause
+    properties[FAILURE_CAUSE] = failure_cause(history)
 
 
 def _foreign_body_type(record: Record, properties: dict[str, PropertyValue]) -> BodyType:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from node.api.destination_directory import DEAD_LETTER_QUEUE
 from node.api.exchange_publishing import ExchangePublisher, RoutedMessage
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
@@ -18,7 +17,6 @@ from node.protocols.activemq.destinations.scheduling import is_scheduled, schedu
 from node.protocols.activemq.destinations.targets import Copy, SendTargets
 from node.protocols.activemq.destinations.transactions import Transaction
 from node.rpc.errors import RequestRefused
-from quorumq.v1.records_pb2 import Record
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 SendListener = Callable[[DestinationError | None], None]
@@ -91,17 +89,6 @@ class Sender:
     async def schedule(self, request: CreateScheduleRequest) -> None:
         """Raises RequestRefused."""
         await self._parts.patiently(partial(self._parts.api.schedules.create_schedule, request))
-
-    async def store_dead_letter(self, record: Record) -> None:
-        """Needs no right, like the dead-lettering of a queue. Raises RequestRefused."""
-        api, namespace = self._parts.api.destinations, self._parts.namespace
-        await self._parts.patiently(api.open_dead_letter_queue)
-        if (target := api.queue_target(namespace, DEAD_LETTER_QUEUE)) is None:
-            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{DEAD_LETTER_QUEUE} was deleted")
-        messages = [RoutedMessage(target.route, record.SerializeToString())]
-        for refused in await (await self.publisher()).store(messages):
-            if refused is not None:
-                raise refused
 
     def close(self) -> None:
         self._submit()

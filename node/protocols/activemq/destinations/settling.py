@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from collections.abc import Awaitable
 from functools import partial
 
 from node.api.consuming import Disposition
+from node.api.exchange_publishing import PATIENCE_S
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import Delivered, Feed, FeedSource, Taken
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.progress import Progress
-from node.protocols.activemq.destinations.records import FAILURE_CAUSE, message_of, record_of
 from node.rpc.errors import RequestRefused
-from quorumq.v1.records_pb2 import Record
+from quorumq.v1.queues_pb2 import DeathOrigin
 
 CAUSE_BYTES_MAX = 1_000
 # A client that never waits for its settlements must not make sources pile up.
@@ -48,13 +47,10 @@ class _Round:
 
 
 class Settlements:
-    """Settles in the background. `store_dead_letter` adds a record to ActiveMQ.DLQ."""
+    """Settles in the background."""
 
-    def __init__(
-        self, parts: ClientParts, store_dead_letter: Callable[[Record], Awaitable[None]]
-    ) -> None:
+    def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
-        self._store_dead_letter = store_dead_letter
         self._round: _Round | None = None
         self._flushes = Progress()
 
@@ -124,20 +120,28 @@ class Settlements:
         receipts = [delivered.receipt for delivered in deliveries]
         try:
             for one in deliveries:
-                record = await self._record_of(one) if one.record is None else one.record
-                await self._store_dead_letter(_dead_letter(one, record, cause))
-        except (RequestRefused, DestinationError) as error:
-            text = f"a message could not be dead-lettered: {error}"
+                async with asyncio.timeout(PATIENCE_S):
+                    await self._store_dead_letter(one, cause)
+        except (RequestRefused, TimeoutError) as error:
+            text = f"a message could not be dead-lettered: {str(error) or 'it took too long'}"
             current.failure = DestinationError(Problem.ACKNOWLEDGEMENT_LOST, text)
             feed.source.settle(receipts, Disposition.REQUEUE)
         else:
             feed.source.settle(receipts, Disposition.ACKNOWLEDGE, on_lost=current.note_loss)
             await self._flush_sources({feed.source: None}, current)
 
-    async def _record_of(self, delivered: Delivered) -> Record:
-        feed, read = delivered.feed, self._parts.api.destinations.held_record
-        place = feed.source.place_of(delivered.receipt)
-        return await self._parts.patiently(partial(read, feed.origin.topic, place))
+    async def _store_dead_letter(self, delivered: Delivered, cause: str) -> None:
+        parts, feed, record = self._parts, delivered.feed, delivered.record
+        api, source = parts.api.destinations, feed.origin
+        origin = DeathOrigin(
+            failed_attempts=delivered.delivery_count, at_ms=parts.api.wall_ms(), reason=cause
+        )
+        if record is None:
+            place = origin.partition, origin.offset = feed.source.place_of(delivered.receipt)
+            origin.topic, origin.subscription = source.topic, source.subscription
+            record = await parts.patiently(partial(api.held_record, source.topic, place))
+        await parts.patiently(api.open_dead_letter_queue)
+        await api.store_dead_letter(record, source.queue, origin, parts.new_context())
 
 
 async def _flush(source: FeedSource, _context: object) -> None:
@@ -146,13 +150,3 @@ async def _flush(source: FeedSource, _context: object) -> None:
 
 def fitted_cause(cause: str) -> str:
     return cause.encode(errors="replace")[:CAUSE_BYTES_MAX].decode(errors="ignore")
-
-
-def _dead_letter(delivered: Delivered, record: Record, cause: str) -> Record:
-    destination = delivered.feed.origin.destination
-    message = message_of(record, destination)
-    message.properties[FAILURE_CAUSE] = cause or "rejected"
-    if message.expires_at_ms:
-        message.properties["originalExpiration"] = message.expires_at_ms
-    message = replace(message, message_id=delivered.message_id, expires_at_ms=0)
-    return record_of(message, destination)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import NamedTuple
 
+from node.api.consuming import SourcedMessage
 from node.api.context import RequestContext
 from node.api.destination_directory import (
     DEAD_LETTER_QUEUE,
@@ -15,7 +16,12 @@ from node.api.destination_directory import (
 )
 from node.api.destinations import NamedQueue, Topic, dead_letters
 from node.filters.selector import Selector
-from node.protocols.activemq.destinations.browsing import Browser, has_match
+from node.protocols.activemq.destinations.browsing import (
+    Browser,
+    has_match,
+    replicated_messages,
+    temporary_messages,
+)
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.feeds import Feed, FeedOrigin
@@ -75,7 +81,7 @@ class Subscribing:
     async def open(self, temporaries: OwnTemporaries) -> None:
         await self._parts.patiently(self._create)
         if self._options.is_browser and not any(one.is_topic for one in self._members):
-            self._browse()
+            self._browse(temporaries)
             return
         self._last_old_topic = self._directory.last_topic_number
         for member in self._members:
@@ -193,7 +199,7 @@ class Subscribing:
     async def _attach(self, wanted: _Wanted, context: RequestContext) -> None:
         feed, storage = self._feed(_origin(wanted)), wanted.storage
         if isinstance(storage, NamedQueue):
-            if storage.is_opening:
+            if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
                 await self._api.find_queue(storage.name, context)
             feed.drops_rejected = not dead_letters(storage) and storage.name != DEAD_LETTER_QUEUE
             feed.may_have_more = partial(self._may_have_more, storage, feed)
@@ -259,19 +265,26 @@ class Subscribing:
 
     # --- browsing --------------------------------------------------------------------------------
 
-    def _browse(self) -> None:
-        if any(member.is_temporary for member in self._members):
-            raise DestinationError(Problem.UNSUPPORTED, "a temporary queue cannot be browsed")
+    def _browse(self, temporaries: OwnTemporaries) -> None:
         browsers = []
+
+        def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
+            feed = self._feed(origin)
+            feed.checks_expiry = True
+            browsers.append(browser := Browser(messages, feed))
+            feed.attached(browser)
+            self._subscription.add_feed(key, feed)
+
         for key, wanted in self._wanted().items():
             queue = wanted.storage
             assert isinstance(queue, NamedQueue)
             self._api.require_consuming(queue, self._parts.new_context())
-            feed = self._feed(_origin(wanted))
-            feed.checks_expiry = True
-            browsers.append(browser := Browser(self._parts, queue, feed, self._queue_selector))
-            feed.attached(browser)
-            self._subscription.add_feed(key, feed)
+            add(key, _origin(wanted), replicated_messages(self._parts, queue, self._queue_selector))
+        for member in self._members:
+            if member.is_temporary:
+                own = temporaries.queue(member)
+                origin = FeedOrigin(own.storage_id, member, True, queue=str(member))
+                add(own.storage_id, origin, temporary_messages(own, self._selector))
         if (task := self._parts.start(self._run_browsers(browsers), "browser")) is not None:
             self._subscription.on_stop.append(task.cancel)
 

@@ -10,6 +10,7 @@ from itertools import takewhile
 
 from node.api.connections import ConsumerState
 from node.api.consuming import Disposition
+from node.filters.jms_fields import EXPIRED_CAUSE
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.feeds import Delivered, Feed, Taken
 from node.protocols.activemq.destinations.message import Message
@@ -113,7 +114,7 @@ class Subscription:
             disposition = (
                 Disposition.ACKNOWLEDGE if one[1].feed.drops_rejected else Disposition.REJECT
             )
-            self._settle([one], disposition, "Message Expired")
+            self._settle([one], disposition, EXPIRED_CAUSE)
         self.resume()
         return len(taken)
 

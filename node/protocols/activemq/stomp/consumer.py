@@ -96,6 +96,7 @@ class Consumer:
     ) -> None:
         self.number = number
         self.subscription_id = frame.name("id")
+        self.durable_name = durable_name(frame)  # even if the subscription is not durable
         self.is_cumulative = frame.headers.get("ack") == "client"
         self.options = options
         self._connection = connection

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from itertools import count
 
@@ -111,8 +112,8 @@ class Session:
         text = frame.require("destination")
         await names.create(self.client, names.missing_temporaries(text))
         options = options_of(frame, names.parse(text), version)
-        if options.durable_name and not self.client_id:
-            await self.claim_client_id(self._connection_id)
+        if not self.client_id:  # Nobody could resume a durable subscription, or remove it.
+            options = replace(options, durable_name="")
         consumer = Consumer(self._connection, names, next(self._consumer_numbers), frame, options)
         consumer.subscription = await self.client.subscribe(options, consumer)
         self._consumers[consumer.number] = consumer
@@ -126,7 +127,13 @@ class Session:
         is_1_0 = self._connection.version is Version.V1_0
         if not (is_1_0 and "destination" in frame.headers):
             frame.require("id")
-        if durable := durable_name(frame):
+        durable = durable_name(frame)
+        named = [one for one in self._consumers.values() if durable and one.durable_name == durable]
+        # Without a client id nothing is durable, but in 1.0 the name may be that of another client.
+        if durable and not self.client_id and (named or not is_1_0):
+            for consumer in named:
+                self._consumers.pop(consumer.number).close()
+        elif durable:
             # In 1.0, ActiveMQ expects a subscription to have the name of its client.
             await self.client.remove_durable(durable, durable if is_1_0 else "")
         else:
