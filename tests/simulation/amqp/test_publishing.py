@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from node.api import transaction_buffer
 from node.auth.options import AuthMode, SecurityOptions
 from node.protocols.amqp import methods as m
-from node.protocols.amqp import transactions
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
@@ -135,8 +135,8 @@ def test_nothing_is_confirmed_without_a_quorum():
 
 
 def test_a_transaction_takes_effect_at_its_commit(monkeypatch):
-    monkeypatch.setattr(transactions, "TRANSACTION_BYTES_MAX", 10_000)
-    monkeypatch.setattr(transactions, "NODE_TRANSACTION_BYTES_MAX", 15_000)
+    monkeypatch.setattr(transaction_buffer, "TRANSACTION_BYTES_MAX", 10_000)
+    monkeypatch.setattr(transaction_buffer, "SERVER_TRANSACTION_BYTES_MAX", 15_000)
 
     async def scenario(cluster):
         channel = await cluster.channel()

@@ -12,6 +12,7 @@ from node.api.connections import ConsumerState
 from node.api.context import RequestContext
 from node.api.destination_directory import Subscriber, subscriber_of
 from node.api.named_queues import QueueLocked
+from node.api.transaction_buffer import TransactionBudget
 from node.filters.selector import Selector, SelectorError, compile_selector
 from node.protocols.activemq.destinations import committing, management
 from node.protocols.activemq.destinations.destination import Destination, Kind
@@ -35,7 +36,7 @@ from node.protocols.activemq.destinations.temporaries import (
     TemporaryListener,
     TemporaryWatch,
 )
-from node.protocols.activemq.destinations.transactions import OpenTransactions, TransactionBudget
+from node.protocols.activemq.destinations.transactions import OpenTransactions
 from node.rpc.errors import RequestRefused
 
 __all__ = ["Client", "SendListener"]

@@ -36,8 +36,8 @@ async def commit(
             raise _failed(error) from None
         raise
     finally:
-        transaction.end()
-    parts.new_context().client.published += len(transaction.messages)
+        messages = transaction.buffer.clear()
+    parts.new_context().client.published += len(messages)
     for taken, disposition, cause in afterwards:
         settlements.settle(taken, disposition, cause)
     for request in transaction.schedules:
@@ -72,7 +72,7 @@ async def _commit_atomically(
                 afterwards.append(
                     (part, disposition if request is None else Disposition.COMMITTED, cause)
                 )
-        await _store(transaction.messages, acks, parts, sender)
+        await _store(transaction.buffer.messages, acks, parts, sender)
     return afterwards
 
 

@@ -8,12 +8,12 @@ from weakref import WeakValueDictionary
 
 from cluster.tasks import TaskGroup
 from node.api.context import RequestContext
+from node.api.transaction_buffer import TransactionBudget
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.targets import SendTargets
 from node.protocols.activemq.destinations.temporaries import TemporaryWatch
-from node.protocols.activemq.destinations.transactions import TransactionBudget
 from node.protocols.connection.server import ServerParts
 
 
