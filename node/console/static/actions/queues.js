@@ -5,6 +5,7 @@ import { routing } from "../lib/api.js";
 import { plural } from "../lib/format.js";
 import { href, navigate } from "../lib/router.js";
 import { DURABLE, NAMESPACE, switchField } from "./exchanges.js";
+import { REPLICAS } from "./topics.js";
 
 /** @type {import("../components/form.js").Field[]} */
 export const QUEUE_FIELDS = [
@@ -75,15 +76,35 @@ export const QUEUE_FIELDS = [
   switchField("message_groups", "Message groups", "The messages of a key stay with one consumer."),
 ];
 
+/** These belong to the queue's topic, and not to its settings.
+ * @type {import("../components/form.js").Field[]} */
+const TOPIC_FIELDS = [
+  {
+    name: "partitions",
+    label: "Partitions",
+    type: "integer",
+    placeholder: "1",
+    help: "Order, priorities and limits apply to each partition.",
+    advanced: true,
+  },
+  { ...REPLICAS, advanced: true },
+];
+
 export function createQueue() {
   openForm({
     title: "Create queue",
-    fields: [{ name: "name", label: "Name", required: true }, NAMESPACE, ...QUEUE_FIELDS],
+    fields: [
+      { name: "name", label: "Name", required: true },
+      NAMESPACE,
+      ...TOPIC_FIELDS,
+      ...QUEUE_FIELDS,
+    ],
     initial: { durable: true },
     submit: "Create",
-    async run({ name, namespace, ...config }) {
+    async run({ name, namespace, partitions, replication_factor, ...config }) {
       if (config.dead_letter_routing_key) config.dead_letter_exchange ??= "";
-      const { already_existed } = await routing("DeclareQueue", { name, namespace, config });
+      const request = { name, namespace, config, partitions, replication_factor };
+      const { already_existed } = await routing("DeclareQueue", request);
       return already_existed ? "The queue already existed." : `Created ${name}.`;
     },
   });

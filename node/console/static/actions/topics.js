@@ -6,6 +6,15 @@ import { admin } from "../lib/api.js";
 import { plural, shortName } from "../lib/format.js";
 import { href, navigate, topicHref } from "../lib/router.js";
 
+/** @type {import("../components/form.js").Field} */
+export const REPLICAS = {
+  name: "replication_factor",
+  label: "Replicas",
+  type: "integer",
+  placeholder: "3, or one per node",
+  help: "Use an odd number: 2 replicas survive no failure, and 3 survive one.",
+};
+
 /** @type {import("../components/form.js").Field[]} */
 export const TOPIC_FIELDS = [
   {
@@ -15,13 +24,7 @@ export const TOPIC_FIELDS = [
     placeholder: "1",
     help: "1 to 1,000. Partitions can be added later, but not removed.",
   },
-  {
-    name: "replication_factor",
-    label: "Replicas",
-    type: "integer",
-    placeholder: "3, or one per node",
-    help: "Use an odd number: 2 replicas survive no failure, and 3 survive one.",
-  },
+  REPLICAS,
   {
     name: "retention_ms",
     label: "Retention time",

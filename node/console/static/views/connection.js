@@ -14,6 +14,7 @@ import { html } from "../lib/ui.js";
 import { ConsumerTable, stateBadge } from "./connection-consumers.js";
 
 const LIST = href(["connections"]);
+const WITH_HEARTBEATS = ["amqp", "openwire", "stomp"];
 
 /** @param {number | null | undefined} prefetch */
 const limit = (prefetch) => (prefetch ? count(prefetch) : "No limit");
@@ -54,6 +55,7 @@ function figures({ held_messages, rates, totals }) {
 
 /** @param {Api.ConnectionInfo} it */
 function details(it) {
+  const heartbeat = it.heartbeat_ms ? duration(it.heartbeat_ms) : "Off";
   return facts({
     Id: code(it.connection_id),
     Protocol: `${PROTOCOLS[it.protocol] ?? it.protocol}${it.is_encrypted ? " with TLS" : ""}`,
@@ -63,7 +65,7 @@ function details(it) {
     Library: it.client_library,
     Namespace: readable(it.namespace),
     Connected: when(it.connected_at_ms),
-    Heartbeat: it.protocol === "amqp" ? (it.heartbeat_ms ? duration(it.heartbeat_ms) : "Off") : "",
+    Heartbeat: WITH_HEARTBEATS.includes(it.protocol) ? heartbeat : "",
   });
 }
 

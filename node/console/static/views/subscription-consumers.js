@@ -38,7 +38,7 @@ export function Consumers({ subscription }) {
   ];
 }
 
-/** A session outlives its connection, and the AMQP consumers of a node share one.
+/** A session outlives its connection, and the AMQP, JMS and STOMP consumers of a node share one.
  * @param {{subscription: Api.SubscriptionInfo}} props */
 function Sessions({ subscription: { topic, name, subscription_id, config } }) {
   const target = { topic, subscription: name, subscription_id };

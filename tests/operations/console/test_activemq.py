@@ -1,0 +1,73 @@
+"""The console declares a queue for JMS and STOMP clients, and shows their consumers."""
+
+import asyncio
+from contextlib import closing
+
+import pytest_asyncio
+from playwright.async_api import expect
+
+from node.local_cluster import LocalCluster
+from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.command_codec import encode_frame
+from tests.activemq.stomp.peer import peers
+from tests.simulation.openwire.client import wire_format
+
+MARKUP = "<b>eu</b>"
+SELECTOR = f"region = '{MARKUP}'"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster():
+    async with LocalCluster(1, http=True, activemq=True) as started:
+        yield started
+
+
+async def jms_consumer(endpoint, queue):
+    """Opens a consumer as ActiveMQ's client does, without the cost of a JVM."""
+    _, writer = await asyncio.open_connection(*endpoint.split(":"))
+    for command in (
+        wire_format(inactivity_ms=30_000),
+        c.OpenConnection(c.ConnectionId("ID:jms"), client_id=MARKUP),
+        c.OpenConsumer(
+            c.ConsumerId("ID:jms", 1, 1),
+            destination=c.WireQueue(queue),
+            prefetch=7,
+            selector=SELECTOR,
+        ),
+    ):
+        writer.write(encode_frame(command))
+    return writer
+
+
+async def test_a_queue_is_created_with_partitions_and_replicas(console, client):
+    await console.open("queues")
+    await console.press("Create queue")
+    await console.dialog.get_by_text("More settings").click()
+    console.expect_error("DeclareQueue")
+    await console.submit("Create", {"Name": "orders", "Partitions": "3", "Replicas": "3"})
+    await expect(console.dialog.get_by_role("alert")).to_contain_text("3")
+    await console.submit("Create", {"Replicas": "1"})
+    await console.shows("Created orders.")
+    config = (await client.admin.describe_topic("orders")).topic.config
+    assert (config.partitions, config.replication_factor) == (3, 1)
+
+
+async def test_consumers_show_their_selectors_groups_and_connections(console, cluster):
+    node = cluster.nodes[1]
+    with peers([node.stomp_endpoint]) as connect:
+        peer = await asyncio.to_thread(connect)
+        send = {"JMSXGroupID": MARKUP, "region": MARKUP}
+        await asyncio.to_thread(peer.send, "/queue/parcels", "letter", **send)
+        await asyncio.to_thread(peer.subscribe, "/queue/parcels", id=MARKUP, selector="weight > 30")
+        with closing(await jms_consumer(node.openwire_endpoint, "parcels")):
+            await console.open("queues/default/parcels/consumers")
+            await expect(console.row("STOMP")).to_contain_text("weight > 30")
+            await expect(console.row("OpenWire")).to_contain_text(f"Selector {SELECTOR}")
+            session = console.row("shared by").filter(has_text=SELECTOR)
+            await expect(session.get_by_role("cell").nth(2)).to_have_text("1")  # its groups
+            await expect(console.main.locator("b")).to_have_count(0)
+            await console.photograph("selectors")
+            await console.row("OpenWire").get_by_role("link").click()
+            details = console.main.get_by_label("Details")
+            await expect(details).to_contain_text(f"Client name{MARKUP}")
+            await expect(details).to_contain_text("Heartbeat30 s")
