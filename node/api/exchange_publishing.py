@@ -19,7 +19,7 @@ from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.routing.model import DEFAULT_EXCHANGE
 from node.metadata.topics.subscription_settings import queue_settings
-from node.queues.transient.directory import reply_target
+from node.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
 from node.routing.copies import (
@@ -34,7 +34,15 @@ from node.routing.matching import TooManySteps
 from node.routing.origin import EXCHANGE_HEADER
 from node.routing.paced_work import NotQuick
 from node.routing.refusals import RefusedByAll
-from node.routing.router import KEYS_MAX, STEPS_MAX, Headers, LazyRecord, Route, resource_of
+from node.routing.router import (
+    KEYS_MAX,
+    STEPS_MAX,
+    Headers,
+    LazyRecord,
+    Route,
+    RoutedQueue,
+    resource_of,
+)
 from node.routing.service import RoutingCore
 from node.routing.topology import no_exchange
 from node.rpc.call import Deadline
@@ -149,20 +157,20 @@ class ExchangePublisher:
             raise denied(f"cannot publish to the internal exchange '{exchange}'")
         return route
 
-    def may_send(self, resource: str) -> bool:
+    def may_send(self, route: Route) -> bool:
         """Replaces `route` for a caller that has a route to one topic or queue. If it returns
         False, `admit` has to decide."""
         if not self._is_current() or self._ticket.revocation is not None:
             return False
-        is_free = self._context.authorizer is None or not resource
-        return is_free or self._context.has(_sending_right(resource))
+        is_free = self._context.authorizer is None
+        return is_free or all(map(self._context.has, _sending_rights(route.destinations)))
 
-    async def admit(self, resource: str) -> None:
+    async def admit(self, route: Route) -> None:
         """Raises RequestRefused unless the caller may send to the topic or queue."""
         if self._ticket.revocation is not None:
             raise RequestRefused.from_error(self._ticket.revocation.error)
         with AS_REFUSALS:
-            needed = (_sending_right(resource),) if resource else ()
+            needed = _sending_rights(route.destinations)
             await self._admission.authorize(self._ticket, None, lambda *_: needed)
             self._ticket.permissions.clear()
 
@@ -283,8 +291,10 @@ class ExchangePublisher:
             if reply_target(name) is None:
                 with suppress(RequestRefused):  # No queue can have this name.
                     key = resource_of(self._namespace, name)
-                    queue = self._router.queue(key)
-                    yield _sending_right(queue.resource if queue else key)
+                    if (queue := self._router.queue(key)) is not None:
+                        yield from _sending_rights([queue])
+                    else:  # A late reply is dropped rather than denied.
+                        yield _sending_right(key, is_temporary=name.startswith(TEMPORARY_SCHEMES))
 
     def _reply_denial(self, data: bytes) -> RequestRefused | None:
         if not may_name_reply(data):
@@ -299,5 +309,13 @@ class ExchangePublisher:
         return None
 
 
-def _sending_right(resource: str) -> Permission:
-    return Permission(Action.PRODUCE, resource, is_for_sending=True)
+def _sending_rights(queues: Sequence[RoutedQueue]) -> list[Permission]:
+    return [
+        _sending_right(one.resource, is_temporary=bool(one.target and one.target.is_temporary))
+        for one in queues
+        if one.resource
+    ]
+
+
+def _sending_right(resource: str, *, is_temporary: bool) -> Permission:
+    return Permission(Action.PRODUCE, resource, is_for_sending=True, is_temporary=is_temporary)

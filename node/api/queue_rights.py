@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from node.api.changes import require
 from node.api.context import RequestContext
 from node.api.exchange_rights import dead_letter_rights
-from node.auth import server_named
 from node.auth.permissions import Action, Permission
 from node.metadata.topics.tables import TopicTables
 from node.queues.handle import QueueHandle
@@ -26,7 +25,7 @@ def queue_right(
     topic, subscription = (queue.resource, queue.subscription) if queue else (key, SUBSCRIPTION)
     if action is not Action.ADMIN:
         return Permission(action, topic, subscription)
-    if server_named.is_owner(context.principal, topic):
+    if context.authorizer is not None and context.authorizer.is_owner(context.principal, topic):
         return Permission(Action.CONSUME, topic, subscription)
     return Permission(action, topic)
 

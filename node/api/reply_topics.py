@@ -23,6 +23,7 @@ from node.metadata.catalog import TopicCatalog
 from node.metadata.objects.model import QUEUE_KIND
 from node.metadata.topics.model import namespace_of
 from node.metadata.topics.names import escape
+from node.queues.transient.directory import TransientDirectory
 from node.records.compression import decompressed
 from node.records.ingest import HEADERS_PER_BATCH_MAX, parse
 from node.rpc.errors import RequestRefused
@@ -54,9 +55,10 @@ def reply_topic_rule(
     for namespace in dict.fromkeys((context.namespace, target)):
         for address in _with_jms_members(addresses):
             for resource in _resources(catalog, namespace, address):
+                is_temporary = _is_temporary(catalog, resource)
                 if not (
                     context.has(Permission(Action.CONSUME, resource, via_subscription=True))
-                    or context.has(Permission(Action.PRODUCE, resource))
+                    or context.has(Permission(Action.PRODUCE, resource, is_temporary=is_temporary))
                 ):
                     lacking, name = Permission(Action.CONSUME, resource), context.principal.name
                     raise denied(f"{name} lacks the right {lacking}, named in reply-to")
@@ -110,6 +112,12 @@ def _queue_resource(catalog: TopicCatalog, namespace: str, name: str) -> str | N
         return None if catalog.topic_by_name(key) is None else key
     topic = catalog.topic_by_id(stored.topic_id)
     return key if topic is None else topic.name
+
+
+def _is_temporary(catalog: TopicCatalog, resource: str) -> bool:
+    """Returns whether a temporary destination has the name, and no topic shares it."""
+    target = TransientDirectory(catalog).get(resource)
+    return target is not None and target.is_temporary and catalog.topic_by_name(resource) is None
 
 
 def _reply_addresses(batch: bytes) -> list[str]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from node.auth import server_named
 from node.auth.group_rules import GroupRules
 from node.auth.permissions import Action, Permission, Principal
+from node.metadata.objects.model import QUEUE_KIND
 from node.metadata.security.model import TRANSACTIONAL_ID_PREFIX, AclRule
 from node.metadata.security.tables import SecurityTables
 from node.metadata.topics.model import namespace_of
@@ -31,10 +32,9 @@ class Authorizer:
         if principal.is_unrestricted:
             return True
         topic = permission.topic
-        if topic is not None and server_named.has_owner(topic):
+        if topic is not None and self._is_server_named(topic):
             return self._allows_owned(principal, permission, topic)
-        is_reply = permission.action is Action.PRODUCE and server_named.is_temporary(topic or "")
-        if is_reply and self.is_user_of(principal, namespace_of(topic or "")):
+        if permission.is_temporary and self.is_user_of(principal, namespace_of(topic or "")):
             return True
         name = permission.transactional_id
         for index in self._indexes_of(principal):
@@ -51,10 +51,23 @@ class Authorizer:
         """Returns whether the principal may produce or consume anything in the namespace."""
         return any(index.is_user_of(namespace) for index in self._indexes_of(principal))
 
+    def is_owner(self, principal: Principal, resource: str) -> bool:
+        """Returns whether the resource is a server-named queue of the principal."""
+        return self._is_server_named(resource) and server_named.is_owner(principal, resource)
+
     def rules_of(self, principal: Principal) -> list[AclRule]:
         """Returns the entries of the principal and of its groups."""
         names = (principal.name, *principal.groups)
         return [row.rule for name in names for row in self._catalog.acls_of(name)]
+
+    def _is_server_named(self, resource: str) -> bool:
+        """The queue need not exist, but its name must not be that of an ordinary topic."""
+        if not server_named.has_owner(resource):
+            return False
+        if (topic := self._catalog.topic_by_name(resource)) is None:
+            return True
+        queue = self._catalog.object_by_name(QUEUE_KIND, resource)
+        return queue is not None and queue.topic_id == topic.topic_id
 
     def _allows_owned(self, principal: Principal, permission: Permission, queue: str) -> bool:
         """Decides for a server-named queue. Its creator may use it, and anybody may reply to it,

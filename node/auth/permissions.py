@@ -54,6 +54,8 @@ class Permission:
     Topic names include their namespace. With `via_subscription`, a right on any one subscription
     of the topic suffices. `is_for_sending` marks what a producer needs to send a message to the
     topic by its name, which a responder may do to the server-named queue of another principal.
+    With `is_temporary`, the caller has found the name to be a temporary destination of ActiveMQ,
+    which is open to all users of its namespace. A topic or an exchange can have the same name.
     With `transactional_id`, the resource is that id, and `topic` is None.
     """
 
@@ -63,6 +65,7 @@ class Permission:
     via_subscription: bool = False
     is_for_sending: bool = False
     transactional_id: str | None = None
+    is_temporary: bool = False
 
     def __str__(self) -> str:
         resource = "the cluster" if self.topic is None else f"topic {self.topic[:401]}"

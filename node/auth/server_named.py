@@ -15,8 +15,6 @@ from node.auth.permissions import AuthMethod, Principal
 PREFIX = "amq.gen"
 
 _SUFFIX_LENGTH = 24
-# These are the escaped schemes of ActiveMQ's temporary destinations, which their clients name.
-_TEMPORARY = ("/temp-queue.3A.2F.2F", "/temp-topic.3A.2F.2F")
 # Without the suffix, the queue is of an anonymous client or an earlier release, and has no owner.
 _OWNED = re.compile(rf"[^/]+/({re.escape(PREFIX)}-[\w-]{{22}})-([0-9a-f]{{{_SUFFIX_LENGTH}}})")
 
@@ -31,10 +29,6 @@ def owned_name(random_name: str, principal: Principal) -> str:
 def has_owner(resource: str) -> bool:
     """Takes a name with its namespace."""
     return PREFIX in resource and _OWNED.fullmatch(resource) is not None
-
-
-def is_temporary(resource: str) -> bool:
-    return _TEMPORARY[0] in resource or _TEMPORARY[1] in resource
 
 
 def is_owner(principal: Principal, resource: str) -> bool:

@@ -14,6 +14,7 @@ from node.metadata.topics.tables import TopicTables
 from node.v1.transient_pb2 import TransientQueueDefinition
 
 REPLY_PREFIX = "amq.rabbitmq.reply-to."
+TEMPORARY_SCHEMES = ("temp-queue://", "temp-topic://")  # of ActiveMQ's temporary destinations
 
 # The lengths differ, so that no reply address can name an exclusive queue.
 _QUEUE_TOKEN_BYTES, _REPLY_TOKEN_BYTES = 12, 16
@@ -39,6 +40,12 @@ class TransientTarget:
     @property
     def is_mailbox(self) -> bool:
         return len(self.token) == _REPLY_TOKEN_BYTES
+
+    @property
+    def is_temporary(self) -> bool:
+        """Returns whether it is a temporary destination. An AMQP client may choose such a name
+        too, but has no claimant."""
+        return bool(self.claimant) and self.name.startswith(TEMPORARY_SCHEMES)
 
 
 def new_token() -> bytes:

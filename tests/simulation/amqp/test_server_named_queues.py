@@ -144,6 +144,25 @@ def test_an_outsider_to_the_namespace_can_neither_create_nor_reply(run):
     run(scenario)
 
 
+def test_a_topic_with_such_a_name_follows_the_entries(run):
+    async def scenario(teams):
+        billing = await teams.user("billing", "consume default/billing*")
+        shop = await teams.user("shop", "produce default/shop*")
+        wide = await teams.user("wide", WILDCARD)
+        api, channel = teams.manage, await teams.channel("billing")
+        name = (await channel.declare()).queue
+        await channel.call(m.QueueDelete(queue=name))
+        await api.admin.create_topic(admin.CreateTopicRequest(name=name), root())
+        for who in (shop, billing):
+            with refused("PERMISSION_DENIED"):
+                await api.publish(batch(name), who())
+        with refused("PERMISSION_DENIED"):
+            await api.queues.declare_queue(pb.DeclareQueueRequest(name=name), billing())
+        await api.publish(batch(name), wide())
+
+    run(scenario)
+
+
 def test_a_queue_of_an_earlier_release_follows_the_wildcard(run):
     async def scenario(teams):
         name = "amq.gen-JzTY20BRgKO-HjmUJj0wLg"

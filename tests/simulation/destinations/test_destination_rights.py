@@ -5,11 +5,20 @@ from dataclasses import replace
 
 import pytest
 
+from node.api.names import escape
 from node.auth.options import AuthMode, SecurityOptions
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
-from tests.simulation.api.secured import ROOT_TOKEN, Secured
+from node.protocols.amqp import methods as m
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import queues_pb2 as queues
+from quorumq.v1 import routing_pb2 as routing
+from quorumq.v1.records_pb2 import Header, Record
+from tests.simulation.amqp.client import closes
+from tests.simulation.api.secured import ROOT_TOKEN, Secured, batch, refused, root
 from tests.simulation.destinations.harness import fails, simulate
+
+REPLIES = "temp-queue://ID:a:1"
 
 
 class Users(Secured):
@@ -18,6 +27,13 @@ class Users(Secured):
         context = (await self.user(name, *rights))()
         await self.manage.queues.list(context)
         return self.cluster.jms(context=lambda: replace(context), **options)
+
+    async def channel(self, user):
+        return await self.cluster.channel(user=user, password=self.tokens[user].secret)
+
+    async def publish(self, who, key, exchange=""):
+        request = routing.PublishRequest(exchange=exchange, records=[Record(subject=key)])
+        return await self.manage.routing.publish(request, who())
 
 
 @pytest.fixture
@@ -84,6 +100,62 @@ def test_replies_need_no_entry_but_cannot_be_misdirected(run):
                     await requester.send(
                         "requests", "x", reply_to=parse_destination(address), properties=properties
                     )
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("kind", ["topic", "queue", "exclusive queue", "exchange"])
+def test_a_name_alone_makes_no_temporary_destination(run, kind):
+    async def scenario(users):
+        api, user = users.manage, await users.user("user", "admin default/mine*")
+        await api.queues.declare_queue(queues.DeclareQueueRequest(name="mine"), user())
+        if kind == "topic":
+            await api.admin.create_topic(admin.CreateTopicRequest(name=escape(REPLIES)), root())
+        elif kind == "exchange":
+            await users.user("operator", "admin default/*")
+            channel = await users.channel("operator")
+            await channel.call(m.ExchangeDeclare(exchange=REPLIES, type="fanout"))
+        else:
+            await users.user("operator", "admin default/*")
+            await (await users.channel("operator")).declare(REPLIES, exclusive=kind != "queue")
+        jms = await users.jms("other", "produce default/mine")
+        if kind in ("topic", "exchange"):  # A real one of the same name does not open these.
+            await jms.client.create_temporary(parse_destination(REPLIES))
+        else:
+            with fails(Problem.SECURITY):
+                await jms.send(REPLIES, "x")
+        with refused("PERMISSION_DENIED"):
+            await api.publish(batch(escape(REPLIES)), user())
+        if kind != "topic":
+            with refused("PERMISSION_DENIED"):
+                await users.publish(user, REPLIES, REPLIES if kind == "exchange" else "")
+        if kind != "exchange":
+            address = escape(REPLIES) if kind == "topic" else REPLIES
+            headers = [Header(name="reply-to", value=address.encode())]
+            with refused("PERMISSION_DENIED", "reply-to"):
+                await api.publish(batch("mine", headers=headers), user())
+
+    run(scenario)
+
+
+def test_an_amqp_responder_needs_no_entry_even_if_it_is_late(run):
+    async def scenario(users):
+        requester = await users.jms("requester", "produce default/requests")
+        await requester.client.create_temporary(parse_destination(REPLIES))
+        consumer = await requester.subscribe(REPLIES)
+        await users.user("responder", "consume default/requests")
+        await users.user("outsider", "admin other/*", "describe default/*")
+        channel, outsider = await users.channel("responder"), await users.channel("outsider")
+        await channel.call(m.ConfirmSelect())
+        channel.publish(REPLIES, b"pong")
+        outsider.publish(REPLIES, b"denied")
+        with closes("channel", 403):
+            await outsider.failure()
+        assert await consumer.bodies(1) == ["pong"]
+        consumer.subscription.close()
+        await requester.client.delete_temporary(parse_destination(REPLIES))
+        channel.publish(REPLIES, b"late")
+        await channel.take(2, m.BasicAck)
 
     run(scenario)
 

@@ -64,7 +64,7 @@ class Sender:
             copies = self._targets.known(self._parts.namespace, message.destination)
         except (DestinationError, RequestRefused):
             copies = None
-        if not copies or not all(publisher.may_send(one.target.resource) for one in copies):
+        if not copies or not all(publisher.may_send(one.target.route) for one in copies):
             return self._send_slowly(message, done, within, is_repeatable)
         return self._accept(message, copies, done, within, is_repeatable)
 
@@ -74,7 +74,7 @@ class Sender:
             publisher = await self.publisher()
             copies = await self._parts.patiently(partial(self._targets.open, destination))
             for copy in copies:
-                await publisher.admit(copy.target.resource)
+                await publisher.admit(copy.target.route)
         return copies
 
     async def publisher(self) -> ExchangePublisher:
