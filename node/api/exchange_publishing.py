@@ -223,6 +223,8 @@ class ExchangePublisher:
         """
         if len(messages) != 1 or messages[0].route.extra_copies:
             return False
+        if any(target.dead_letters_refused for target in messages[0].route.targets):
+            return False
         catalog = self._core.catalog
         return not any(
             (rules := queue_settings(queue.settings).rules) is not None

@@ -31,6 +31,7 @@ class TransientTarget:
     token: bytes
     revision: int = 0  # of the catalog object
     claimant: bytes = b""  # See QueueOwner.
+    dead_letters_refused: bool = False  # See TransientQueueDefinition.
 
     @property
     def storage_id(self) -> str:
@@ -108,5 +109,6 @@ class TransientDirectory:
                 token=definition.token,
                 revision=row.revision,
                 claimant=definition.claimant,
+                dead_letters_refused=definition.dead_letters_refused,
             )
         return target

@@ -29,7 +29,7 @@ from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.storage.spill_files import SpillFiles
 from node.v1 import transient_pb2 as pb
-from quorumq.v1.queues_pb2 import DeathReason, QueueConfig
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX, DeathReason, QueueConfig
 from quorumq.v1.records_pb2 import Record
 
 PROBE = peer_method("transient.probe", pb.TransientProbeRequest, pb.TransientProbeResponse)
@@ -210,7 +210,12 @@ class TransientQueues:
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
         node_id, token = self._cluster.node_id, directory.new_token()
         target = TransientTarget(
-            name=name, key=key, node_id=node_id, token=token, claimant=owner.claimant
+            name=name,
+            key=key,
+            node_id=node_id,
+            token=token,
+            claimant=owner.claimant,
+            dead_letters_refused=config.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
         )
         queue = self._hold(target, config, owner)
         self._declaring += 1
@@ -241,7 +246,11 @@ class TransientQueues:
         ):
             raise QueueLocked(target.name)
         definition = pb.TransientQueueDefinition(
-            name=target.name, node_id=target.node_id, token=target.token, claimant=target.claimant
+            name=target.name,
+            node_id=target.node_id,
+            token=target.token,
+            claimant=target.claimant,
+            dead_letters_refused=target.dead_letters_refused,
         )
         return PutObject(
             kind=QUEUE_KIND,

@@ -110,6 +110,25 @@ def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.parametrize("overflow", ["reject-publish", "reject-publish-dlx"])
+def test_a_full_exclusive_queue_makes_a_dead_letter_only_after_a_commit(overflow):
+    async def scenario(cluster):
+        channel, owner = await with_jobs(cluster), await cluster.channel(2)
+        letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "b"}
+        await owner.declare("full", {**FULL, **letters, "x-overflow": overflow}, exclusive=True)
+        channel.publish("full", b"first")
+        await channel.call(m.TxCommit())
+        channel.publish("full", b"second")
+        commits = overflow == "reject-publish-dlx"
+        with nullcontext() if commits else closes("channel", 406, "tx aborted: "):
+            await channel.call(m.TxCommit())
+        await asyncio.sleep(1)  # A dead letter would have arrived by now.
+        assert await drained(owner, "b") == [b"second"] * commits
+        assert await drained(owner, "full") == [b"first"]
+
+    simulate(scenario, nodes=3)
+
+
 @pytest.mark.parametrize("loss", ["session", "lease"])
 def test_a_lost_message_aborts_the_commit(loss):
     async def scenario(cluster):

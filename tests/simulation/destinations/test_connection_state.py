@@ -135,6 +135,20 @@ async def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter(clus
     assert (await cluster.queue("letters")).ready_messages == 0
 
 
+@simulated()
+async def test_a_full_exclusive_queue_makes_a_dead_letter_only_after_a_commit(cluster):
+    jms, channel = cluster.jms(), await cluster.channel()
+    letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "letters"}
+    await channel.declare("letters", durable=True)
+    arguments = {"x-max-length": 1, "x-overflow": "reject-publish-dlx", **letters}
+    await channel.declare("full", arguments, exclusive=True)
+    await jms.send("full", "first")
+    jms.client.begin(1)
+    await jms.send("full", "second", transaction=1)
+    await jms.client.commit(1)
+    assert await (await jms.subscribe("letters")).bodies(1) == ["second"]
+
+
 @pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_transaction_whose_input_went_to_another_consumer_stores_nothing(cluster):
