@@ -7,6 +7,7 @@ from functools import partial
 
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
+from node.api.member_queues import MemberQueues
 from node.api.queue_rights import forwarding_rights, queue_right, require_on_queue
 from node.auth.permissions import Action, Permission
 from node.metadata.topics.model import is_short_name, namespace_of
@@ -35,6 +36,7 @@ class NamedQueueApi:
     def __init__(self, service: NamedQueues, admission: Admission) -> None:
         self._service = service
         self._admission = admission
+        self._members = MemberQueues(service, admission.catalog)
         self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
         self.review_exchange = service.review_exchange
 
@@ -53,7 +55,7 @@ class NamedQueueApi:
         self, request: pb.GetQueueRequest, context: RequestContext, owner: QueueOwner | None = None
     ) -> pb.GetQueueResponse:
         """Without an `owner`, it describes the exclusive queues of any connection, and adds the
-        refused messages."""
+        refused messages and the member queues."""
         rule = self._rule(Action.DESCRIBE)
         call = self._admission.query("GetQueue", partial(self._get, owner), rule)
         return await call(request, context)
@@ -135,6 +137,7 @@ class NamedQueueApi:
             if info := await queue.describe(context, renew=request.renew):
                 if owner is None:
                     await self._service.add_refusals([queue], [info], context)
+                    await self._members.complete([queue], [info], context, with_counts=True)
                 return pb.GetQueueResponse(queue=info)
         raise _no_queue(request, context)
 
@@ -154,6 +157,7 @@ class NamedQueueApi:
             sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
         )
         infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
+        await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
         return pb.ListQueuesResponse(queues=infos, next_page_token=token)
 
     async def _delete(
@@ -167,12 +171,19 @@ class NamedQueueApi:
     async def _purge(
         self, owner: QueueOwner | None, request: pb.PurgeQueueRequest, context: RequestContext
     ) -> pb.PurgeQueueResponse:
+        action = Action.ADMIN if request.force else Action.CONSUME
         if request.force:
-            queue = await self._inspect(request, Action.ADMIN, context)
+            queue = await self._inspect(request, action, context)
         else:
-            queue = await self._find(request, Action.CONSUME, context, owner)
+            queue = await self._find(request, action, context, owner)
+        # A purge covers what the same caller is shown as the queue's messages.
+        members = self._members.of(queue) if queue is not None and owner is None else []
+        for member in members:
+            require_on_queue(action, context, member)
         if queue is None or (count := await queue.purge(context)) is None:
             raise _no_queue(request, context)
+        for member in members:
+            count += await member.purge(context) or 0
         return pb.PurgeQueueResponse(purged_messages=count)
 
     async def _find(

@@ -261,6 +261,8 @@ def _show(ctx: click.Context, queue: pb.QueueInfo) -> None:
     output, shown = Output(settings_of(ctx).output), as_dict(queue)
     if output.form == "table":
         shown |= _notable(shown.pop("config", None) or {})
+        if not queue.member_queues:
+            shown.pop("member_queues", None)
         shown["policy"] = _notable(shown.pop("policy", {})) or None
         for name, meter in shown.pop("activity", {}).items():
             shown[name] = f"{meter['total']:,} ({meter['per_second']:,.1f}/s)"
@@ -272,5 +274,6 @@ def _notable(config: dict[str, Any]) -> dict[str, Any]:
     return {
         name: "''" if value == "" else value
         for name, value in config.items()
-        if value is not False and (name, value) != ("overflow", "UNSPECIFIED")
+        if value is not False
+        and (name, value) not in (("overflow", "UNSPECIFIED"), ("selector", ""))
     }

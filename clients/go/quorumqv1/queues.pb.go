@@ -563,6 +563,7 @@ type QueueInfo struct {
 	Activity               *QueueActivity         `protobuf:"bytes,15,opt,name=activity,proto3,oneof" json:"activity,omitempty"`
 	WithheldMessages       *uint64                `protobuf:"varint,16,opt,name=withheld_messages,json=withheldMessages,proto3,oneof" json:"withheld_messages,omitempty"`
 	BlockingTransactionId  *string                `protobuf:"bytes,17,opt,name=blocking_transaction_id,json=blockingTransactionId,proto3,oneof" json:"blocking_transaction_id,omitempty"`
+	MemberQueues           []string               `protobuf:"bytes,18,rep,name=member_queues,json=memberQueues,proto3" json:"member_queues,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -714,6 +715,13 @@ func (x *QueueInfo) GetBlockingTransactionId() string {
 		return *x.BlockingTransactionId
 	}
 	return ""
+}
+
+func (x *QueueInfo) GetMemberQueues() []string {
+	if x != nil {
+		return x.MemberQueues
+	}
+	return nil
 }
 
 type QueueActivity struct {
@@ -1501,7 +1509,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\xf0\a\n" +
+	"routingKey\"\x95\b\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1521,7 +1529,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\bactivity\x18\x0f \x01(\v2\x19.quorumq.v1.QueueActivityH\tR\bactivity\x88\x01\x01\x120\n" +
 	"\x11withheld_messages\x18\x10 \x01(\x04H\n" +
 	"R\x10withheldMessages\x88\x01\x01\x12;\n" +
-	"\x17blocking_transaction_id\x18\x11 \x01(\tH\vR\x15blockingTransactionId\x88\x01\x01B\x11\n" +
+	"\x17blocking_transaction_id\x18\x11 \x01(\tH\vR\x15blockingTransactionId\x88\x01\x01\x12#\n" +
+	"\rmember_queues\x18\x12 \x03(\tR\fmemberQueuesB\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +

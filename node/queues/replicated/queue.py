@@ -250,20 +250,27 @@ def _info_of(queue: NamedQueue) -> pb.QueueInfo:
 
 def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
     info = _info_of(queue)
-    info.ready_messages = sum(one.ready_messages for one in partitions)
-    info.unacknowledged_messages = sum(one.unacknowledged_messages for one in partitions)
-    if all(one.HasField("delayed_messages") for one in partitions):  # Older leaders omit it.
-        info.delayed_messages = sum(one.delayed_messages for one in partitions)
-    if withheld := sum(one.withheld_messages for one in partitions):
-        most = max(partitions, key=lambda one: one.withheld_messages)
+    info.MergeFrom(total_counts(partitions))
+    return info
+
+
+def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
+    """Returns only the counts of a queue, given those of its partitions or members."""
+    info = pb.QueueInfo()
+    info.ready_messages = sum(one.ready_messages for one in parts)
+    info.unacknowledged_messages = sum(one.unacknowledged_messages for one in parts)
+    if all(one.HasField("delayed_messages") for one in parts):  # Older leaders omit it.
+        info.delayed_messages = sum(one.delayed_messages for one in parts)
+    if withheld := sum(one.withheld_messages for one in parts):
+        most = max(parts, key=lambda one: one.withheld_messages)
         info.withheld_messages = withheld
         info.blocking_transaction_id = most.blocking_transaction_id
-    info.consumers = max(one.consumers for one in partitions)
-    if all(one.HasField("activity") for one in partitions):
+    info.consumers = max(one.consumers for one in parts)
+    if all(one.HasField("activity") for one in parts):
         for name in ("published", "delivered", "acknowledged"):
             meter, shares = (
                 getattr(info.activity, name),
-                [getattr(p.activity, name) for p in partitions],
+                [getattr(p.activity, name) for p in parts],
             )
             meter.total = sum(share.total for share in shares)
             meter.per_second = sum(share.per_second for share in shares)

@@ -160,6 +160,24 @@ def test_an_amqp_responder_needs_no_entry_even_if_it_is_late(run):
     run(scenario)
 
 
+def test_a_subscriber_counts_and_purges_only_what_the_caller_may(run):
+    async def scenario(users):
+        owner = await users.jms("owner", "admin default/*")
+        await owner.client.claim_client_id("app")
+        (await owner.subscribe("topic://a,topic://b", durable_name="d")).subscription.close()
+        await owner.send("topic://a,topic://b", "x")
+        user = await users.user("user", "consume default/durable*", "consume default/a")
+        api, name = users.manage.queues, "durable:app:d"
+        info = (await api.get_queue(queues.GetQueueRequest(name=name), user())).queue
+        assert (info.ready_messages, info.member_queues) == (1, ["durable:app:d:a"])
+        with refused("PERMISSION_DENIED"):
+            await api.purge_queue(queues.PurgeQueueRequest(name=name), user())
+        info = (await api.get_queue(queues.GetQueueRequest(name=name), root())).queue
+        assert info.ready_messages == 2
+
+    run(scenario)
+
+
 def test_a_quota_slows_only_its_own_subscriber(run):
     async def scenario(users):
         free = await users.jms("free", "admin default/t")

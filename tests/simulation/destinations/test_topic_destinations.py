@@ -8,6 +8,7 @@ from node.api.context import RequestContext
 from node.api.destination_directory import matches
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.destinations.harness import DLQ, fails, simulate, simulated
 
@@ -217,3 +218,48 @@ async def test_the_queues_of_a_virtual_topic_share_its_records(cluster):
     assert sorted(await b.bodies(21)) == sorted([*NUMBERS, "new"])
     assert await plain.bodies(20) == NUMBERS
     assert (await cluster.queue("Consumer.B.VirtualTopic.t")).topic == "default/VirtualTopic.t"
+
+
+@pytest.mark.parametrize(
+    ("destination", "name", "prefix"),
+    [
+        ("topic://VirtualTopic.>", "durable:app:d", "durable:app:d:"),
+        ("Consumer.A.VirtualTopic.>", "Consumer.A.VirtualTopic.>", "Consumer.A."),
+    ],
+)
+def test_a_subscriber_with_a_pattern_shows_its_backlog(destination, name, prefix):
+    async def scenario(cluster):
+        jms, api = await cluster.named("app"), cluster.api().queues
+        options = {"durable_name": "d"} if name.startswith("durable:") else {}
+        consumer = await jms.subscribe(destination, credit=1, **options)
+        await jms.send("topic://VirtualTopic.a,topic://VirtualTopic.b,topic://other", "1", "2")
+        await consumer.take(1)
+        await asyncio.sleep(5)  # What was leased ahead has returned by now.
+        info = await cluster.queue(name)
+        assert (info.ready_messages, info.unacknowledged_messages, info.consumers) == (3, 1, 1)
+        assert info.member_queues == [f"{prefix}VirtualTopic.{one}" for one in "ab"]
+        assert info.activity.published.total == 4
+
+        async def listed(**fields):
+            request = queues.ListQueuesRequest(prefix=prefix[:-1], **fields)
+            return (await api.list_queues(request, RequestContext())).queues
+
+        (first,) = await listed(page_size=1, with_counts=True)
+        assert (first.name, first.ready_messages) == (name, 3)
+        assert sum(one.ready_messages for one in (await listed(with_counts=True))[1:]) == 3
+        uncounted = (await listed())[0]
+        assert uncounted.member_queues == info.member_queues
+        assert not uncounted.HasField("ready_messages")
+        purged = await api.purge_queue(queues.PurgeQueueRequest(name=name), RequestContext())
+        assert (purged.purged_messages, (await cluster.queue(name)).ready_messages) == (3, 0)
+
+    simulate(scenario)
+
+
+@simulated()
+async def test_a_member_whose_name_would_be_too_long_is_left_out(cluster):
+    jms, name = await cluster.named("app"), "durable:app:" + "%3A" * 200
+    (await jms.subscribe("topic://a.>", durable_name=":" * 200)).subscription.close()
+    await jms.send(f"topic://a.b,topic://a.{'x' * 450}", "x")
+    info = await cluster.queue(name)
+    assert (info.ready_messages, info.member_queues) == (1, [f"{name}:a.b"])

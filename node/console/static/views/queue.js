@@ -20,6 +20,7 @@ import {
 import { settingsTable } from "../components/settings.js";
 import { empty, loaded, notice } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
+import { table } from "../components/table.js";
 import { withheldNotice } from "../components/withheld.js";
 import { ApiError, routing } from "../lib/api.js";
 import { duration, exactQuantity, plural, qualifiedName, relative } from "../lib/format.js";
@@ -68,7 +69,13 @@ export function Queue({ namespace, name, tab }) {
   if (!query.data) {
     return html`<${Page} title=${qualifiedName({ namespace, name })} parents=${PARENTS}>${loaded(query, () => null)}<//>`;
   }
-  return html`<${query.data.topic ? Replicated : Exclusive} queue=${query.data} query=${query} tab=${tab} />`;
+  return html`<${viewOf(query.data)} queue=${query.data} query=${query} tab=${tab} />`;
+}
+
+/** @param {Api.QueueInfo} queue */
+function viewOf({ topic, member_queues }) {
+  if (member_queues.length) return WithMembers;
+  return topic ? Replicated : Exclusive;
 }
 
 /** @typedef {{queue: Api.QueueInfo, query: import("../lib/query.js").Query<Api.QueueInfo>, tab?: string}} Props */
@@ -113,6 +120,29 @@ function Replicated({ queue, query, tab: wanted }) {
     ${withheldNotice(samples.data)}
     ${tabs(REPLICATED_TABS, tab, (id) => queueHref(queue, id))}
     ${loaded({ data: info, error: subscription.error ?? query.error }, (it) => contents[tab]?.(it) ?? subscriptionTab(tab, it))}
+  <//>`;
+}
+
+/** Shows an ActiveMQ subscriber whose messages are in other queues.
+ * @param {Props} props */
+function WithMembers({ queue, query }) {
+  const { namespace, topic, subscription } = queue;
+  const actions = removals(queue, can("CONSUME", "*"), can("ADMIN", topic, subscription));
+  const summary = "Its messages wait in one queue for each topic. The counts are their sums.";
+  const members = table({
+    label: "Member queues",
+    rows: queue.member_queues,
+    id: (name) => name,
+    search: (name) => name,
+    columns: [
+      { label: "Queue", kind: "wide", cell: (name) => link(queueHref({ namespace, name }), name) },
+    ],
+  });
+  return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary} actions=${actions}>
+    ${loaded(query, () => [
+      counts(queue, [{ label: "Delayed", value: countOrUnknown(queue.delayed_messages) }]),
+      card("Member queues", members),
+    ])}
   <//>`;
 }
 

@@ -20,12 +20,18 @@ export function Queues() {
   const { params } = useRoute();
   const query = useQuery([], listQueues, SLOW_MS);
   const rows = query.data ?? [];
+  const byName = new Map(rows.map((it) => [`${it.namespace}/${it.name}`, it]));
+  /** @param {Api.QueueInfo} it */
+  const partsOf = (it) => [
+    it,
+    ...it.member_queues.flatMap((name) => byName.get(`${it.namespace}/${name}`) ?? []),
+  ];
   const statistics = useListStatistics(rows.length, () =>
-    pageOf({ rows, columns: [], search: qualifiedName }, params).shown.flatMap(
-      (it) => it.topic || [],
-    ),
+    pageOf({ rows, columns: [], search: qualifiedName }, params)
+      .shown.flatMap(partsOf)
+      .flatMap((it) => it.topic || []),
   );
-  const columns = columnsOf(statistics.data?.subscriptions ?? []);
+  const columns = columnsOf(statistics.data?.subscriptions ?? [], partsOf);
   const create = button("Create queue", createQueue, {
     kind: "primary",
     allowed: can("ADMIN", "*"),
@@ -51,12 +57,34 @@ export function Queues() {
   <//>`;
 }
 
+/** Adds the figures of a member queue to those of its subscriber.
+ * @param {Api.SubscriptionStatistics | undefined} sum
+ * @param {Api.SubscriptionStatistics | undefined} member */
+function withMember(sum, member) {
+  if (!sum || !member) return sum && { ...sum, is_partial: true };
+  return {
+    ...sum,
+    is_partial: sum.is_partial || member.is_partial,
+    backlog_records: sum.backlog_records + member.backlog_records,
+    leased_records: sum.leased_records + member.leased_records,
+    delayed_records: sum.delayed_records + member.delayed_records,
+    failing_records: sum.failing_records + member.failing_records,
+    polled_partitions: sum.polled_partitions + member.polled_partitions,
+    consumers: Math.max(sum.consumers, member.consumers),
+    oldest_unsettled_ms: Math.max(sum.oldest_unsettled_ms, member.oldest_unsettled_ms),
+  };
+}
+
 /** @param {Api.SubscriptionStatistics[]} statistics
+ * @param {(queue: Api.QueueInfo) => Api.QueueInfo[]} partsOf Returns a queue and its members.
  * @returns {Column<Api.QueueInfo>[]} */
-function columnsOf(statistics) {
+function columnsOf(statistics, partsOf) {
   const byName = new Map(statistics.map((it) => [`${it.topic} ${it.name}`, it]));
   /** @param {Api.QueueInfo} it */
-  const sums = (it) => byName.get(`${it.topic} ${it.subscription}`);
+  const sums = (it) =>
+    partsOf(it)
+      .map((part) => byName.get(`${part.topic} ${part.subscription}`))
+      .reduce(withMember);
   /** An exclusive queue has no statistics, and is always listed with its counts.
    * @param {string} label
    * @param {(it: Api.SubscriptionStatistics) => number} replicated
