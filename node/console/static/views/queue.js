@@ -214,9 +214,12 @@ function bindings({ namespace, name, topic }) {
  * @param {Api.QueueInfo} queue */
 function settings({ config, policy }) {
   if (!config) return notice("warning", "The settings are unknown: the node does not answer.");
-  /** @param {any} value */
-  const isSet = (value) => ![undefined, false, "QUEUE_OVERFLOW_UNSPECIFIED"].includes(value);
   const entries = QUEUE_FIELDS.map(({ name, label, type, options }) => {
+    /** An empty selector is no selector, whereas an empty exchange or routing key is a name.
+     * @param {any} value */
+    const isSet = (value) =>
+      ![undefined, false, name === "selector" ? "" : "QUEUE_OVERFLOW_UNSPECIFIED"].includes(value);
+    const blank = name === "dead_letter_exchange" ? "The default exchange" : "Empty";
     const key = /** @type {keyof Api.QueueConfig} */ (name);
     const origin = isSet(policy?.[key]) ? " (policy)" : "";
     /** @type {any} */
@@ -225,7 +228,7 @@ function settings({ config, policy }) {
     if (!isSet(value)) return [label, ""];
     const isQuantity = type === "size" || type === "duration";
     const text = isQuantity ? exactQuantity(value, type) : (options?.[value] ?? value);
-    return [label, `${text === "" ? "The default exchange" : text}${origin}`];
+    return [label, `${text === "" ? blank : text}${origin}`];
   });
   return card("Queue settings", facts(Object.fromEntries(entries)));
 }

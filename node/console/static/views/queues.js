@@ -49,7 +49,7 @@ export function Queues() {
           empty: empty(
             "queues",
             "No queues to show",
-            "The queues of AMQP and SQS clients appear here, and those that you create.",
+            "The queues of AMQP, JMS, STOMP and SQS clients appear here, and those that you create.",
           ),
         }),
       ),
