@@ -296,7 +296,12 @@ class OpenWireConnection(ClientConnection):
 
     def consumers(self) -> Iterator[ConsumerState]:
         if self._conversation is not None:
-            yield from self._conversation.client.consumers()
+            # A consumer keeps its own window, of which its subscription knows nothing.
+            wired = self._conversation.consuming.consumers.values()
+            windows = {one.subscription.options.name: one.prefetch for one in wired}
+            for state in self._conversation.client.consumers():
+                state.prefetch = windows.get(state.name)
+                yield state
 
     def log_closing(self, why: str) -> None:
         level = self.server.log_level()
