@@ -71,6 +71,7 @@ _LETTERS: dict[type, str] = {
 }
 _INTEGERS = {"B": (JavaByte, 1 << 7), "S": (JavaShort, 1 << 15), "I": (JavaInt, 1 << 31)}
 _SEQUENCE = re.compile(r"[+-]?[0-9]{1,19}")
+_STRING = pb.HEADER_TYPE_STRING
 _FLOAT_MAX = 3.4028234663852886e38
 
 
@@ -149,43 +150,56 @@ def write_fields(record: pb.Record, fields: JmsFields) -> None:
 
 def read_fields(record: pb.Record) -> JmsFields:
     """Returns the fields of a record from any protocol. The first header of each name counts."""
-    details = _details_of(record)
     properties: dict[str, PropertyValue] = {}
     for header in record.headers[:]:  # A repeated field ends its iteration with a slow exception.
         properties.setdefault(header.name, _value_of(header))
-    if details is None:
-        names = [jms if jms in properties else name for jms, name in _WELL_KNOWN.items()]
-        # Other protocols have no separate properties, and `type` is a common name for one.
-        values = [properties.get(n) if n == "type" else properties.pop(n, None) for n in names]
-        message_id, correlation_id, kind, reply_to = values
-        destination, is_persistent, adapter_data = "", True, b""
-        group_sequence = _sequence_in(properties.pop("JMSXGroupSeq", None))
-    else:
-        id_name, correlation_name, type_name, reply_name = details.header_names.values()
-        pop = properties.pop
-        message_id, correlation_id = pop(id_name, None), pop(correlation_name, None)
-        kind, reply_to = pop(type_name, None), pop(reply_name, None)
+    if (details := _details_of(record)) is None:
+        return _foreign_fields(record, properties)
+    names = details.header_names
+    message_id = properties.pop(names["JMSMessageID"], None)
+    fields = JmsFields(
+        message_id if type(message_id) is str else _text(message_id),
+        None,
+        None,
+        None,
+        details.destination,
+        _group_id(record),
+        details.group_sequence,
+        details.priority,
+        details.is_persistent,
+        record.timestamp_ms,
+        _expiration(record),
+        properties,
+        details.adapter_data,
+    )
+    if properties or details.hidden_properties:
+        fields.correlation_id = _text(properties.pop(names["JMSCorrelationID"], None))
+        fields.type = _text(properties.pop(names["JMSType"], None))
+        fields.reply_to = _text(properties.pop(names["JMSReplyTo"], None))
         for name, value in details.hidden_properties.items():
             properties.setdefault(name, value)
         for name, letter in details.letters.items():
             if name in properties:
                 properties[name] = _narrowed(properties[name], letter)
-        destination, is_persistent = details.destination, details.is_persistent
-        group_sequence, adapter_data = details.group_sequence, details.adapter_data
+    return fields
+
+
+def _foreign_fields(record: pb.Record, properties: dict[str, PropertyValue]) -> JmsFields:
+    names = [jms if jms in properties else name for jms, name in _WELL_KNOWN.items()]
+    # Other protocols have no separate properties, and `type` is a common name for one.
+    values = [properties.get(n) if n == "type" else properties.pop(n, None) for n in names]
+    message_id, correlation_id, kind, reply_to = map(_text, values)
     return JmsFields(
-        _text(message_id),
-        _text(correlation_id),
-        _text(kind),
-        _text(reply_to),
-        destination,
-        _group_id(record),
-        group_sequence,
-        _priority(record, details),
-        is_persistent,
-        record.timestamp_ms,
-        _expiration(record),
-        properties,
-        adapter_data,
+        message_id,
+        correlation_id,
+        kind,
+        reply_to,
+        group_id=_group_id(record),
+        group_sequence=_sequence_in(properties.pop("JMSXGroupSeq", None)),
+        priority=_priority(record, None),
+        timestamp_ms=record.timestamp_ms,
+        expires_at_ms=_expiration(record),
+        properties=properties,
     )
 
 
@@ -241,7 +255,7 @@ def _well_known_text(
 
 
 def _priority(record: pb.Record, details: _Details | None) -> int:
-    return min(record.priority if details is None else details.priority, PRIORITY_MAX)
+    return min(record.priority, PRIORITY_MAX) if details is None else details.priority
 
 
 def _group_id(record: pb.Record) -> str | None:
@@ -291,7 +305,7 @@ DELIVERY_IDENTIFIERS = frozenset({"JMSRedelivered", "JMSXDeliveryCount"})
 
 def _details_of(record: pb.Record) -> _Details | None:
     data = record.protocol_data
-    if not data.startswith(JMS_PROTOCOL):
+    if data[:1] != JMS_PROTOCOL:
         return None
     return (_cached_details if len(data) <= _CACHED_DETAILS_BYTES_MAX else _parsed_details)(data)
 
@@ -306,7 +320,7 @@ def _parsed_details(data: bytes) -> _Details | None:
     for header in stored.hidden_properties:
         hidden.setdefault(header.name, _value_of(header))
     return _Details(
-        stored.priority,
+        min(stored.priority, PRIORITY_MAX),
         not stored.is_non_persistent,
         stored.group_sequence,
         stored.destination,
@@ -344,8 +358,8 @@ def _value_of(header: pb.Header) -> PropertyValue:
     data, kind = header.value, header.type
     if not data and not header.HasField("value"):
         return None
-    if kind == pb.HEADER_TYPE_STRING:
-        return _decoded(data)
+    if kind == _STRING:
+        return data.decode() if data.isascii() else _decoded(data)
     if len(data) == _INT64.size:
         if kind in (pb.HEADER_TYPE_INT64, pb.HEADER_TYPE_TIMESTAMP_MS):
             return int.from_bytes(data, signed=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -13,8 +13,11 @@ COMPOSITE_PARTS_MAX = 100
 ADVISORY_PREFIX = "ActiveMQ.Advisory."
 
 
-class Kind(Enum):
-    """Lists the kinds of destination. The values are ActiveMQ's URI schemes."""
+class Kind(StrEnum):
+    """Lists the kinds of destination. The values are ActiveMQ's URI schemes.
+
+    Each delivery looks its destination up in caches, and a plain Enum is slow to hash.
+    """
 
     QUEUE = "queue"
     TOPIC = "topic"

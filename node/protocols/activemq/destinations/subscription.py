@@ -196,7 +196,9 @@ class Subscription:
         limit = UNACKNOWLEDGED_MAX
         if self.prefetch is not None and not self.options.is_auto_ack:
             limit = min(limit, self.prefetch)
-        room = min(self._receiver.room(), limit - len(self._outstanding))
+        room, wanted = limit - len(self._outstanding), self._receiver.room()
+        if wanted < room:  # This runs for each message, and min() takes longer.
+            room = wanted
         return room if room > 0 else 0
 
     def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None:

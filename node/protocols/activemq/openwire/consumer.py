@@ -106,7 +106,8 @@ class WireConsumer:
     def room(self) -> int:
         if not self._link.is_writable:
             return 0
-        return max(self.prefetch - len(self.held.prefetched), int(self._is_pulling))
+        room = self.prefetch - len(self.held.prefetched)
+        return room if room > 0 else int(self._is_pulling)
 
     def deliver(self, message: Message, tag: int, redeliveries: int) -> None:
         if message.reply_to is not None and message.reply_to.is_temporary:

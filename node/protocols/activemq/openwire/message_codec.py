@@ -175,7 +175,8 @@ def _long_of(text: str) -> int | None:
     if len(text) > 19 or not text.isdecimal():
         return None
     number = int(text)
-    return number if number <= _LONG_MAX and str(number) == text else None
+    is_canonical = text.isascii() and (text[0] != "0" or text == "0")
+    return number if is_canonical and number <= _LONG_MAX else None
 
 
 def dispatch_frame(
