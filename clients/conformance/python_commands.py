@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 import quorumq
 from clients.conformance.driver import Json
 from clients.conformance.python_routing import RoutingCommands
+from clients.conformance.python_schedules import ScheduleCommands
 from clients.conformance.python_transactions import TransactionCommands
 from clients.conformance.python_values import (
     decode_header,
@@ -35,7 +36,7 @@ REPORTED = (quorumq.QuorumqError, ValueError, TypeError)
 _SENDS_PER_TURN = 256
 
 
-class PythonCommands(RoutingCommands, TransactionCommands):
+class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
     """Holds the objects that the suite has opened. `emit` writes an event."""
 
     def __init__(self, emit: Callable[[Json], None]) -> None:

@@ -19,6 +19,7 @@ type cluster struct {
 	admin        pb.AdminServiceClient       // Its calls choose a node and retry; see Invoke.
 	messaging    pb.MessagingServiceClient   // Likewise, for unary calls.
 	routing      pb.RoutingServiceClient     // Likewise.
+	schedules    pb.ScheduleServiceClient    // Likewise.
 	transactions pb.TransactionServiceClient // Likewise.
 	ctx          context.Context             // It ends when the client is closed.
 	cancel       context.CancelFunc
@@ -42,6 +43,7 @@ func newCluster(s *security) *cluster {
 	c := &cluster{security: s, log: s.options.Logger, created: map[string]time.Time{}}
 	c.admin, c.messaging = pb.NewAdminServiceClient(c), pb.NewMessagingServiceClient(c)
 	c.routing, c.transactions = pb.NewRoutingServiceClient(c), pb.NewTransactionServiceClient(c)
+	c.schedules = pb.NewScheduleServiceClient(c)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	for _, i := range rand.Perm(len(s.options.Servers)) {
 		c.node(s.options.Servers[i])

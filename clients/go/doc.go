@@ -7,6 +7,7 @@
 //   - A [Consumer] shares the records of a queue or stream subscription with other consumers.
 //
 // A [Transaction] sends and acknowledges records atomically, and a [Routing] manages exchanges and named queues.
+// [Schedules] publish messages later or repeatedly.
 //
 // All of them reconnect and retry on their own. An error that remains is an [*Error], wraps [ErrInvalidArgument], or
 // is the error of the caller's context. A nil options pointer, like the zero value of each option, selects the

@@ -2,6 +2,7 @@ package quorumq
 
 import (
 	"context"
+	"math"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -9,7 +10,7 @@ import (
 	pb "quorumq.io/client/quorumqv1"
 )
 
-// AllNamespaces makes the listings of a [Routing] cover every namespace. Its other calls fail.
+// AllNamespaces makes the listings of [Routing] and [Schedules] cover every namespace. Their other calls fail.
 const AllNamespaces = "*"
 
 // A Routing manages the exchanges, named queues and bindings of one namespace, and publishes through the exchanges.
@@ -57,7 +58,7 @@ func (r Routing) GetExchange(ctx context.Context, name string) (*pb.ExchangeInfo
 // ListExchanges returns the exchanges whose names start with the prefix, including the predeclared ones.
 func (r Routing) ListExchanges(ctx context.Context, prefix string) ([]*pb.ExchangeInfo, error) {
 	request := &pb.ListExchangesRequest{Prefix: prefix, PageSize: pageSize}
-	request.Namespace, request.AllNamespaces = r.scope()
+	request.Namespace, request.AllNamespaces = listingScope(r.namespace)
 	return allPages(func(token string) ([]*pb.ExchangeInfo, string, error) {
 		request.PageToken = token
 		page, err := r.cluster.routing.ListExchanges(ctx, request)
@@ -78,10 +79,36 @@ func (r Routing) DeleteExchange(ctx context.Context, name string, ifUnused bool)
 //
 // To consume the queue, pass the Topic and Subscription of the reply's Queue to [Client.NewConsumer].
 func (r Routing) DeclareQueue(ctx context.Context, name string, config, policy *pb.QueueConfig) (*pb.DeclareQueueResponse, error) {
-	if config == nil {
-		config = &pb.QueueConfig{Durable: true}
+	return r.DeclareQueueWith(ctx, name, &DeclareQueueOptions{Config: config, Policy: policy})
+}
+
+// DeclareQueueOptions are the arguments of [Routing.DeclareQueueWith].
+type DeclareQueueOptions struct {
+	// Config and Policy are as for [Routing.DeclareQueue].
+	Config, Policy *pb.QueueConfig
+	// Partitions is the number of partitions of the queue's topic. The default is 1, or what an existing topic has. If
+	// the topic exists with another number, the call fails with [ErrAlreadyExists].
+	Partitions int
+	// ReplicationFactor is that of the queue's topic, if the call creates it. The default is the cluster's.
+	ReplicationFactor int
+}
+
+// DeclareQueueWith is [Routing.DeclareQueue] with options for the topic that stores the queue.
+func (r Routing) DeclareQueueWith(ctx context.Context, name string, options *DeclareQueueOptions) (*pb.DeclareQueueResponse, error) {
+	o := valueOf(options)
+	if min(o.Partitions, o.ReplicationFactor) < 0 || max(o.Partitions, o.ReplicationFactor) > math.MaxInt32 {
+		return nil, invalid("Partitions (%d) or ReplicationFactor (%d) is out of range", o.Partitions, o.ReplicationFactor)
 	}
-	request := &pb.DeclareQueueRequest{Name: name, Namespace: r.namespace, Config: config, Policy: policy}
+	if o.Config == nil {
+		o.Config = &pb.QueueConfig{Durable: true}
+	}
+	request := &pb.DeclareQueueRequest{Name: name, Namespace: r.namespace, Config: o.Config, Policy: o.Policy}
+	if o.Partitions > 0 {
+		request.Partitions = new(uint32(o.Partitions))
+	}
+	if o.ReplicationFactor > 0 {
+		request.ReplicationFactor = new(uint32(o.ReplicationFactor))
+	}
 	reply, err := r.cluster.routing.DeclareQueue(ctx, request)
 	if err == nil && !reply.AlreadyExisted {
 		r.cluster.setCreated(reply.Queue.GetTopic(), true)
@@ -98,7 +125,7 @@ func (r Routing) GetQueue(ctx context.Context, name string) (*pb.QueueInfo, erro
 // ListQueues returns the queues whose names start with the prefix. Counting their messages takes longer.
 func (r Routing) ListQueues(ctx context.Context, prefix string, withCounts bool) ([]*pb.QueueInfo, error) {
 	request := &pb.ListQueuesRequest{Prefix: prefix, WithCounts: withCounts, PageSize: pageSize}
-	request.Namespace, request.AllNamespaces = r.scope()
+	request.Namespace, request.AllNamespaces = listingScope(r.namespace)
 	return allPages(func(token string) ([]*pb.QueueInfo, string, error) {
 		request.PageToken = token
 		page, err := r.cluster.routing.ListQueues(ctx, request)
@@ -146,7 +173,7 @@ func (r Routing) Unbind(ctx context.Context, bindings ...*pb.Binding) (int, erro
 // A nil filter selects all.
 func (r Routing) ListBindings(ctx context.Context, filter *pb.Binding) ([]*pb.Binding, error) {
 	request := &pb.ListBindingsRequest{Source: filter.GetSource(), PageSize: pageSize}
-	request.Namespace, request.AllNamespaces = r.scope()
+	request.Namespace, request.AllNamespaces = listingScope(r.namespace)
 	switch to := filter.GetDestination().(type) {
 	case *pb.Binding_Queue:
 		request.Destination = &pb.ListBindingsRequest_Queue{Queue: to.Queue}
@@ -212,12 +239,12 @@ func (r Routing) PublishMany(ctx context.Context, exchange string, messages []Me
 	return results, nil
 }
 
-// scope returns the namespace fields of a listing.
-func (r Routing) scope() (namespace string, all bool) {
-	if r.namespace == AllNamespaces {
+// listingScope returns the namespace fields of a listing.
+func listingScope(namespace string) (_ string, all bool) {
+	if namespace == AllNamespaces {
 		return "", true
 	}
-	return r.namespace, false
+	return namespace, false
 }
 
 func lacksDedupID(request *pb.PublishRequest) bool {

@@ -20,6 +20,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	quorumq "quorumq.io/client"
 	pb "quorumq.io/client/quorumqv1"

@@ -107,6 +107,33 @@ async def delete_everything(routing):
     assert await routing("list_queues", prefix="") == {"queues": []}
 
 
+async def test_a_declaration_shapes_the_topic_of_its_queue(library, observer):
+    client = await library.connect()
+
+    async def declare(**arguments):
+        return await client.call("routing.declare_queue", name=library.topic, **arguments)
+
+    with fails("InvalidRequest"):
+        await declare(partitions=1001)
+    queue = (await declare(partitions=3, replication_factor=1))["queue"]
+    assert queue["config"] == {"durable": True}
+    config = (await observer.admin.describe_topic(queue["topic"])).topic.config
+    assert (config.partitions, config.replication_factor) == (3, 1)
+    assert (await declare())["alreadyExisted"]
+    again = await declare(partitions=3, policy=QueueConfig(length_max=2))
+    assert (again["alreadyExisted"], again["queue"]["policy"]["lengthMax"]) == (True, "2")
+    again = await declare(config=QueueConfig(durable=True), policy=QueueConfig(length_max=5))
+    assert again["queue"]["policy"]["lengthMax"] == "5"
+    with fails("AlreadyExists"):
+        await declare(partitions=2)
+    with fails("AlreadyExists"):
+        await declare(partitions=3, config=QueueConfig(durable=True, priority_max=5))
+    for name in ("partitions", "replication_factor"):
+        with fails("Argument"):
+            await declare(**{name: -1})
+    await client.call("routing.delete_queue", name=library.topic)
+
+
 async def test_a_publish_is_repeated_only_with_a_dedup_id(intercepted, interceptor):
     attempts = []
 

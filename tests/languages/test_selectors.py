@@ -1,5 +1,8 @@
 """Selectors and message groups of queue consumers."""
 
+from base64 import b64decode
+
+from quorumq.v1.queues_pb2 import QueueConfig
 from tests.languages.steps import (
     fails,
     numbered,
@@ -26,6 +29,23 @@ async def test_a_consumer_leaves_what_it_does_not_select(library, observer):
         for record in records:
             await settle(consumer, record)
     await until_drained(observer, library.topic)
+
+
+async def test_a_declared_queue_can_have_a_selector_and_groups(intercepted):
+    client, name = await intercepted.connect(), intercepted.topic
+    config = QueueConfig(durable=True, selector="JMSXGroupID <> 'a'", message_groups=True)
+    queue = (await client.call("routing.declare_queue", name=name, config=config))["queue"]
+    place = {"topic": queue["topic"], "subscription": queue["subscription"]}
+    described = await intercepted.admin("describe_subscription", **place)
+    assert described["subscription"]["config"]["messageGroups"]
+    records = [{"key": key, "value": key, "subject": name} for key in (b"a", b"b", b"c")]
+    await client.call("routing.publish_many", exchange="", records=records)
+
+    request = place | {"selector": "JMSXGroupID = 'c'"}
+    (browsed,) = (await client.call("admin.browse_records", request=request))["records"]
+    assert b64decode(browsed["record"]["value"]) == b"c"
+    consumer = await intercepted.consumer(**place)
+    assert [(await receive(consumer))["value"] for _ in range(2)] == [b"b", b"c"]
 
 
 async def test_a_message_group_moves_only_when_its_consumer_leaves(library, observer):

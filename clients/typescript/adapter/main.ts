@@ -8,6 +8,7 @@ import { camelCase, type Command, emit, fromError, type Handlers } from "./json.
 import { producerHandlers } from "./producing.js";
 import { readerHandlers } from "./reading.js";
 import { routingHandlers } from "./routing.js";
+import { scheduleHandlers } from "./schedules.js";
 import { transactionHandlers } from "./transactions.js";
 
 const handlers: Handlers = {
@@ -16,6 +17,7 @@ const handlers: Handlers = {
   ...readerHandlers,
   ...consumerHandlers,
   ...routingHandlers,
+  ...scheduleHandlers,
   ...transactionHandlers,
   ...benchHandlers,
   exit: () => process.exit(0),

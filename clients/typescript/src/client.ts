@@ -7,6 +7,7 @@ import { Producer } from "./producer/producer.js";
 import type { ProducerOptions } from "./producer/settings.js";
 import { Reader, type ReaderOptions } from "./reader/reader.js";
 import { Routing } from "./routing.js";
+import { Schedules } from "./schedules.js";
 import { Owners } from "./transaction/owners.js";
 import { type TransactionOptions, transactionSettings } from "./transaction/settings.js";
 import { Transaction } from "./transaction/transaction.js";
@@ -42,6 +43,8 @@ export class Client implements AsyncDisposable {
   readonly admin: Admin;
   /** Manages exchanges, named queues and bindings, and publishes through exchanges. */
   readonly routing: Routing;
+  /** Manages schedules, which publish a record later or repeatedly. */
+  readonly schedules: Schedules;
   readonly #cluster: Cluster;
   readonly #resources = new Set<Resource>();
   readonly #owners: Owners;
@@ -54,6 +57,7 @@ export class Client implements AsyncDisposable {
     this.admin = new Admin(cluster);
     this.#owners = new Owners(cluster);
     this.routing = new Routing(cluster);
+    this.schedules = new Schedules(cluster);
   }
 
   /** Opens a producer for a topic. */

@@ -15,7 +15,16 @@ export type { Reader, ReaderOptions } from "./reader/reader.js";
 export type { Header, HeadersInit, HeaderValue } from "./records/headers.js";
 export type { ReceivedRecord } from "./records/incoming.js";
 export type { OutgoingRecord, RoutedRecord } from "./records/outgoing.js";
-export type { BindingInit, ExchangeSettings, Publication, QueueSettings, Routing, RoutingOptions } from "./routing.js";
+export type {
+  BindingInit,
+  DeclareQueueOptions,
+  ExchangeSettings,
+  Publication,
+  QueueSettings,
+  Routing,
+  RoutingOptions,
+} from "./routing.js";
+export type { ListSchedulesOptions, ScheduledRecord, ScheduleInit, ScheduleOptions, Schedules } from "./schedules.js";
 export type { Start } from "./start.js";
 export type { TransactionOptions } from "./transaction/settings.js";
 export type { Transaction } from "./transaction/transaction.js";

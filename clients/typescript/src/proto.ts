@@ -6,5 +6,6 @@ export * from "./gen/quorumq/v1/messaging_pb.js";
 export * from "./gen/quorumq/v1/queues_pb.js";
 export * from "./gen/quorumq/v1/records_pb.js";
 export * from "./gen/quorumq/v1/routing_pb.js";
+export * from "./gen/quorumq/v1/schedules_pb.js";
 export * from "./gen/quorumq/v1/security_pb.js";
 export * from "./gen/quorumq/v1/transactions_pb.js";

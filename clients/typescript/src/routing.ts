@@ -21,7 +21,7 @@ import {
   RoutingService,
 } from "./gen/quorumq/v1/routing_pb.js";
 import { allPages, choice, required, type Settings, toConfig } from "./messages.js";
-import type { CallOptions } from "./options.js";
+import { type CallOptions, integer } from "./options.js";
 import { encodeHeaders, type HeadersInit } from "./records/headers.js";
 import { type RoutedRecord, toRoutedMessage } from "./records/outgoing.js";
 import type { Cluster } from "./transport/cluster.js";
@@ -51,6 +51,16 @@ export interface BindingInit {
 export interface RoutingOptions extends CallOptions {
   /** The default is `default`, and in listings all namespaces. Names may contain `/`, so they do not include it. */
   namespace?: string;
+}
+
+/** The options of a queue declaration. */
+export interface DeclareQueueOptions extends RoutingOptions {
+  /** Replaces the settings that apply although declarations do not name them. */
+  policy?: QueueSettings;
+  /** The partitions of the queue's topic. The default is 1, or what an existing topic has. */
+  partitions?: number;
+  /** The replication factor of the queue's topic, if the declaration creates it. */
+  replicationFactor?: number;
 }
 
 /** What became of a published record. */
@@ -123,16 +133,18 @@ export class Routing {
 
   /**
    * Creates a named queue, and returns it. Consumers take its `topic` and `subscription`. It succeeds if the queue
-   * exists with the same settings. `policy` replaces the settings that apply although declarations do not name them.
+   * exists with the same settings and the same number of partitions.
    */
   async declareQueue(
     name: string,
     settings: QueueSettings = {},
-    options: RoutingOptions & { policy?: QueueSettings } = {},
+    options: DeclareQueueOptions = {},
   ): Promise<DeclareQueueResponse & { queue: QueueInfo }> {
     const config = queueConfig({ ...settings, durable: settings.durable ?? true });
     const policy = options.policy && queueConfig(options.policy);
-    const request = { name, namespace: options.namespace, config, policy };
+    const partitions = optionalCount("partitions", options.partitions);
+    const replicationFactor = optionalCount("replicationFactor", options.replicationFactor);
+    const request = { name, namespace: options.namespace, config, policy, partitions, replicationFactor };
     const response = await this.#cluster.call(rpc.declareQueue, request, options);
     const queue = required(response.queue);
     if (!response.alreadyExisted) this.#cluster.noteTopic(queue.topic, "created");
@@ -219,6 +231,10 @@ export class Routing {
 
 function scope({ namespace }: RoutingOptions) {
   return { namespace, allNamespaces: namespace === undefined };
+}
+
+function optionalCount(name: string, value: number | undefined) {
+  return value === undefined ? undefined : integer(name, value, 1, 2 ** 31 - 1);
 }
 
 function queueConfig(settings: QueueSettings) {

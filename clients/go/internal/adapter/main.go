@@ -34,6 +34,7 @@ var (
 func main() {
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
 	maps.Copy(operations, routingOperations)
+	maps.Copy(operations, scheduleOperations)
 	maps.Copy(operations, transactionOperations)
 	input := json.NewDecoder(bufio.NewReader(os.Stdin))
 	for {

@@ -26,7 +26,12 @@ var routingOperations = map[string]operation{
 	},
 	"routing.declare_queue": func(ctx context.Context, c *command) (any, error) {
 		config, policy := optional[pb.QueueConfig](c.Config), optional[pb.QueueConfig](c.Policy)
-		return protoResult(c.routing().DeclareQueue(ctx, c.Name, config, policy))
+		if c.Partitions == nil && c.ReplicationFactor == 0 {
+			return protoResult(c.routing().DeclareQueue(ctx, c.Name, config, policy))
+		}
+		return protoResult(c.routing().DeclareQueueWith(ctx, c.Name, &quorumq.DeclareQueueOptions{
+			Config: config, Policy: policy, Partitions: decode[int](c.Partitions), ReplicationFactor: c.ReplicationFactor,
+		}))
 	},
 	"routing.get_queue": func(ctx context.Context, c *command) (any, error) {
 		return protoResult(c.routing().GetQueue(ctx, c.Name))

@@ -40,6 +40,16 @@ type command struct {
 	IfUnused                 bool `json:"if_unused"`
 	IfEmpty                  bool `json:"if_empty"`
 	WithCounts               bool `json:"with_counts"`
+	ReplicationFactor        int  `json:"replication_factor"`
+
+	Queue, Cron string
+	ScheduleID  string  `json:"schedule_id"`
+	PeriodMs    float64 `json:"period_ms"`
+	Repeat      *int
+	TimeZone    string   `json:"time_zone"`
+	CatchUpMs   *float64 `json:"catch_up_ms"`
+	OnlyBlocked bool     `json:"only_blocked"`
+	WithRecords bool     `json:"with_records"`
 
 	Transaction          string
 	TransactionalID      string  `json:"transactional_id"`

@@ -41,6 +41,7 @@ public final class Adapter {
     consumers.register();
     new TransactionCommands(this, consumers).register();
     new RoutingCommands(this).register();
+    new ScheduleCommands(this).register();
     BenchCommands.register(this);
     action("exit", command -> System.exit(0));
   }

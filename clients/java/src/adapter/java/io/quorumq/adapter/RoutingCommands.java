@@ -71,9 +71,17 @@ record RoutingCommands(Adapter adapter) {
   private static DeclareQueueResponse declareQueue(RoutingClient routing, Command command) {
     String name = command.string("name");
     QueueConfig config = command.message("config", QueueConfig.newBuilder()).build();
+    QueueConfig policy = command.message("policy", QueueConfig.newBuilder()).build();
+    if (command.has("partitions") || command.has("replication_factor")) {
+      RoutingClient.QueueBuilder builder = routing.queue(name);
+      command.option("config", (c, key) -> config, builder::config);
+      command.option("policy", (c, key) -> policy, builder::policy);
+      command.option("partitions", Command::integer, builder::partitions);
+      command.option("replication_factor", Command::integer, builder::replicationFactor);
+      return builder.declare();
+    }
     if (command.has("policy")) {
-      return routing.declareQueue(
-          name, config, command.message("policy", QueueConfig.newBuilder()).build());
+      return routing.declareQueue(name, config, policy);
     }
     return command.has("config") ? routing.declareQueue(name, config) : routing.declareQueue(name);
   }

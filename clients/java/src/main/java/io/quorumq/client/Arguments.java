@@ -44,6 +44,12 @@ final class Arguments {
     return within(name, value, Duration.ofMillis(1), YEAR);
   }
 
+  /** Rounds up, because zero has a meaning of its own. */
+  static long ceilMillis(String name, Duration value) {
+    within(name, value, Duration.ZERO, Duration.ofMillis(NUMBER_MAX));
+    return value.plusNanos(999_999).toMillis();
+  }
+
   static Duration lease(Duration value) {
     return within("lease", value, Duration.ofSeconds(1), Duration.ofHours(12));
   }

@@ -48,6 +48,16 @@ public final class QuorumqClient implements AutoCloseable {
     return new RoutingClient(cluster, requireNonNull(namespace, "namespace"), Cluster.TIMEOUT);
   }
 
+  /** Returns the calls for schedules, in the namespace of a full topic name or else the default. */
+  public ScheduleClient schedules() {
+    return schedules("");
+  }
+
+  /** Returns the calls for the schedules of a namespace. */
+  public ScheduleClient schedules(String namespace) {
+    return new ScheduleClient(cluster, requireNonNull(namespace, "namespace"), Cluster.TIMEOUT);
+  }
+
   /** Returns a builder for a producer that sends to this topic. */
   public RecordProducer.Builder producer(String topic) {
     return new RecordProducer.Builder(cluster, resources, requireNonNull(topic, "topic"));

@@ -112,18 +112,22 @@ public final class RoutingClient {
    * topic and subscription to {@link QuorumqClient#consumer}.
    */
   public DeclareQueueResponse declareQueue(String name) {
-    return declareQueue(name, QueueConfig.newBuilder().setDurable(true).build());
+    return queue(name).declare();
   }
 
   /** Creates a queue, unless it exists with the same settings. */
   public DeclareQueueResponse declareQueue(String name, QueueConfig config) {
-    return declare(DeclareQueueRequest.newBuilder().setName(name).setConfig(config));
+    return queue(name).config(config).declare();
   }
 
   /** Declares a queue, and replaces the settings that apply although declarations omit them. */
   public DeclareQueueResponse declareQueue(String name, QueueConfig config, QueueConfig policy) {
-    return declare(
-        DeclareQueueRequest.newBuilder().setName(name).setConfig(config).setPolicy(policy));
+    return queue(name).config(config).policy(policy).declare();
+  }
+
+  /** Returns a builder for a queue declaration that also has settings for the queue's topic. */
+  public QueueBuilder queue(String name) {
+    return new QueueBuilder(name);
   }
 
   /** Describes a queue, with the counts of its messages and consumers. */
@@ -254,15 +258,6 @@ public final class RoutingClient {
     return namespace.equals(ALL_NAMESPACES);
   }
 
-  private DeclareQueueResponse declare(DeclareQueueRequest.Builder request) {
-    var response =
-        call(RoutingServiceGrpc.getDeclareQueueMethod(), request.setNamespace(namespace).build());
-    if (!response.getAlreadyExisted()) {
-      cluster.topicCreated(response.getQueue().getTopic());
-    }
-    return response;
-  }
-
   private static Binding binding(
       String exchange, String queue, String routingKey, RecordHeader... arguments) {
     var binding = Binding.newBuilder().setSource(exchange).setQueue(queue);
@@ -276,5 +271,53 @@ public final class RoutingClient {
 
   private <Q, R> R callOnce(MethodDescriptor<Q, R> method, Q request) {
     return cluster.request(method, request).timeout(timeout).atMostOnce().await();
+  }
+
+  /** Collects the declaration of a queue. */
+  public final class QueueBuilder {
+    private final DeclareQueueRequest.Builder request = DeclareQueueRequest.newBuilder();
+
+    private QueueBuilder(String name) {
+      request.setName(name).setNamespace(namespace);
+      request.setConfig(QueueConfig.newBuilder().setDurable(true));
+    }
+
+    /** Replaces the settings. The default is a durable queue without limits. */
+    public QueueBuilder config(QueueConfig config) {
+      request.setConfig(config);
+      return this;
+    }
+
+    /** Replaces the settings that apply although declarations omit them. */
+    public QueueBuilder policy(QueueConfig policy) {
+      request.setPolicy(policy);
+      return this;
+    }
+
+    /** Sets the partitions of the topic. The default is 1, or what an existing topic has. */
+    public QueueBuilder partitions(int count) {
+      request.setPartitions(Arguments.within("partitions", count, 1, Integer.MAX_VALUE));
+      return this;
+    }
+
+    /** Sets the replication factor of the topic, if the declaration creates it. */
+    public QueueBuilder replicationFactor(int factor) {
+      request.setReplicationFactor(
+          Arguments.within("replicationFactor", factor, 1, Integer.MAX_VALUE));
+      return this;
+    }
+
+    /**
+     * Creates the queue, unless it exists with the same settings.
+     *
+     * @throws AlreadyExistsException if it has other settings or another number of partitions
+     */
+    public DeclareQueueResponse declare() {
+      var response = call(RoutingServiceGrpc.getDeclareQueueMethod(), request.build());
+      if (!response.getAlreadyExisted()) {
+        cluster.topicCreated(response.getQueue().getTopic());
+      }
+      return response;
+    }
   }
 }
