@@ -52,6 +52,15 @@ async def test_a_queue_is_created_with_partitions_and_replicas(console, client):
     assert (config.partitions, config.replication_factor) == (3, 1)
 
 
+async def test_a_policy_does_not_hide_the_selector_of_a_queue(console, client):
+    policy = {"dead_letter_exchange": ""}
+    await client.routing.declare_queue("letters", selector=SELECTOR, policy=policy)
+    await console.open("queues/default/letters/settings")
+    settings = console.main.get_by_label("Queue settings")
+    await expect(settings).to_contain_text("Dead-letter exchangeThe default exchange (policy)")
+    await expect(settings).to_contain_text(f"Selector{SELECTOR}Durable")
+
+
 async def test_consumers_show_their_selectors_groups_and_connections(console, cluster):
     node = cluster.nodes[1]
     with peers([node.stomp_endpoint]) as connect:
@@ -63,6 +72,8 @@ async def test_consumers_show_their_selectors_groups_and_connections(console, cl
             await console.open("queues/default/parcels/consumers")
             await expect(console.row("STOMP")).to_contain_text("weight > 30")
             await expect(console.row("OpenWire")).to_contain_text(f"Selector {SELECTOR}")
+            prefetch = console.row("OpenWire").get_by_role("cell").nth(3)
+            await expect(prefetch).to_have_text("7")
             session = console.row("shared by").filter(has_text=SELECTOR)
             await expect(session.get_by_role("cell").nth(2)).to_have_text("1")  # its groups
             await expect(console.main.locator("b")).to_have_count(0)
