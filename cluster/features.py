@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 14
+MACHINE_VERSION: Final = 15
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -74,3 +74,5 @@ SELECTORS: Final = 14  # A consumer or a subscription can have an SQL-92 selecto
 MESSAGE_GROUPS: Final = 14  # The records of a key stay with one consumer.
 KEPT_BACKLOG: Final = 14  # The time limit of a topic can spare the backlog of its queues.
 SCHEDULES: Final = 14  # The catalog holds schedules of recurring delivery.
+
+PENDING_SCHEDULES: Final = 15  # A schedule can wait for the transaction that creates it.

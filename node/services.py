@@ -326,7 +326,9 @@ class Services:
         counters: NodeCounters,
     ) -> ScheduleApi:
         wall_ms, admit = cluster.time.now_ms, partial(admit_occurrences, admission, usage)
-        service = ScheduleService(router, self._objects, cluster.platform.random, wall_ms)
+        service = ScheduleService(
+            router, self._objects, self._transactions, cluster.platform.random, wall_ms
+        )
         rounds = RoundRunner(
             service, access, self._transactions, admit=admit, wall_ms=wall_ms, counters=counters
         )

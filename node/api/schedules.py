@@ -10,9 +10,11 @@ from node.api import schedule_rights as rights
 from node.api.admission import Admission
 from node.api.changes import require
 from node.api.context import RequestContext
+from node.api.pending_schedules import PendingSchedules
 from node.api.reply_topics import reply_topic_rule
 from node.api.rules import AUTHENTICATED
 from node.api.topology_listing import namespace_in
+from node.api.transaction_callers import session_caller
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Permission
 from node.auth.quotas import Traffic
@@ -55,6 +57,23 @@ class ScheduleApi:
         """Whether all nodes support schedules."""
         return self._admission.catalog.counters.machine_version >= features.SCHEDULES
 
+    def pending(self, session: str) -> PendingSchedules:
+        """Returns the schedules of the transaction that `commit_buffered` will run in `session`."""
+        created: list[Schedule] = []
+
+        async def create(
+            request: pb.CreateScheduleRequest, context: RequestContext
+        ) -> pb.CreateScheduleResponse:
+            schedule, existed = await self._store(
+                request, context, session_caller(session, context).key
+            )
+            if schedule.is_pending:
+                created.append(schedule)
+            return pb.CreateScheduleResponse(already_existed=existed)
+
+        call = self._admission.change("CreateSchedule", create, self._create_rule)
+        return PendingSchedules(self._service, call, created)
+
     def _create_rule(
         self, request: pb.CreateScheduleRequest, context: RequestContext
     ) -> Iterator[Permission]:
@@ -72,6 +91,12 @@ class ScheduleApi:
     async def _create(
         self, request: pb.CreateScheduleRequest, context: RequestContext
     ) -> pb.CreateScheduleResponse:
+        schedule, existed = await self._store(request, context, "")
+        return pb.CreateScheduleResponse(schedule=_info(schedule), already_existed=existed)
+
+    async def _store(
+        self, request: pb.CreateScheduleRequest, context: RequestContext, awaited_session: str
+    ) -> tuple[Schedule, bool]:
         def check(topic: Topic) -> None:
             require(context, [rights.sending_right(topic.name)])
             self._usage.check(topic.name)
@@ -79,14 +104,14 @@ class ScheduleApi:
         _qualify(request, context)
         self._admission.quotas.check(context.principal, Traffic.PRODUCE)
         self._admission.quotas.charge(context.principal, Traffic.PRODUCE, request.ByteSize())
-        schedule, existed = await self._service.create(
+        return await self._service.create(
             request,
             rights.creator_of(context.principal),
             Deadline.of(context),
             check=check,
             is_restricted=context.authorizer is not None,
+            awaited_session=awaited_session,
         )
-        return pb.CreateScheduleResponse(schedule=_info(schedule), already_existed=existed)
 
     async def _list(
         self, request: pb.ListSchedulesRequest, context: RequestContext

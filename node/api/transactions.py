@@ -28,6 +28,7 @@ from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.consume.queue.receipts import subscription_of
 from node.consume.queue.session.settlements import SETTLEMENTS_MAX
+from node.metadata.objects.schedule_sessions import CREATING_PREFIX
 from node.records.ingest import NUMBER_MAX
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
@@ -120,14 +121,20 @@ class TransactionApi:
         messages: Sequence[RoutedMessage],
         acks: Sequence[AckRequest],
         context: RequestContext,
+        session: str = "",
     ) -> None:
         """Stores messages that `publisher` has routed and settles records, all or nothing.
 
+        A transaction that creates schedules needs a `session` from `new_creating_session`.
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             publisher.check(messages)
-            await self._commit_once(ticket, messages, (), acks)
+            await self._commit_once(ticket, messages, (), acks, session)
+
+    def new_creating_session(self) -> str:
+        """Returns a session for one transaction, whose outcome pending schedules can await."""
+        return CREATING_PREFIX + self._new_session()
 
     async def commit_planned(
         self, planned: Sequence[PlannedBatch], acks: Sequence[AckRequest], context: RequestContext
@@ -142,16 +149,20 @@ class TransactionApi:
         messages: Sequence[RoutedMessage],
         planned: Sequence[PlannedBatch],
         acks: Sequence[AckRequest],
+        own_session: str = "",
     ) -> None:
         context = ticket.context
         step = pb.TransactRequest(
             acks=acks, end=pb.TRANSACTION_END_COMMIT, timeout_ms=int(2_000 * PATIENCE_S)
         )
         await self._authorize(ticket, step)
-        session, number = self._sessions.pop() if self._sessions else (self._new_session(), 0)
+        if self._sessions and not own_session:
+            session, number = self._sessions.pop()
+        else:
+            session, number = own_session or self._new_session(), 0
         step.session, step.number = session, number + 1
         deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
-        if await self._commit(step, messages, planned, context, deadline):
+        if await self._commit(step, messages, planned, context, deadline) and not own_session:
             self._sessions.append((session, step.number))
 
     async def _commit(

@@ -26,6 +26,7 @@ class Schedule:
     next_at_ms: int  # 0 means that it has finished.
     planned_at_ms: int
     blocked_at_ms: int
+    is_pending: bool  # The transaction that creates it is not known to have committed.
 
     def replaced_by(self, stored: StoredSchedule, request_id: int) -> PutObject:
         row = self.row
@@ -53,7 +54,7 @@ class ScheduleDirectory:
         return None if row is None else self.decode(row)
 
     def all(self) -> Mapping[str, Schedule]:
-        """Returns a snapshot by key, which includes recently finished schedules."""
+        """Returns a snapshot by key, which includes pending and recently finished schedules."""
         if self._version != self._catalog.version:
             rows = self._catalog.objects_of(SCHEDULE_KIND)
             self._schedules = {row.name: one for row in rows if (one := self.decode(row))}
@@ -80,4 +81,5 @@ class ScheduleDirectory:
             next_at_ms=next_at_ms(stored.progress),
             planned_at_ms=stored.progress.planned_at_ms,
             blocked_at_ms=stored.progress.blocked_at_ms,
+            is_pending=bool(stored.awaited_session),
         )

@@ -17,6 +17,7 @@ from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, refused_of
 from node.schedules.directory import Schedule
 from node.schedules.occurrences import batch_count_max, occurrence
+from node.schedules.pending import PENDING_MS_MAX
 from node.schedules.service import ScheduleService
 from node.schedules.timeline import Timeline, is_corrected, next_at_ms
 from node.transactions.coordinators import Caller
@@ -56,11 +57,14 @@ class RoundRunner:
         self._counters = counters
 
     async def run(self, schedule: Schedule) -> bool:
-        """Returns False if the schedule is blocked. Raises RequestRefused without a controller."""
+        """Returns False if the schedule is blocked or still pending. Raises RequestRefused."""
         # A node that is cut off from the controller must not publish for a cancelled schedule.
         await self._access.current(Deadline(_STEP_S))
         if not self._service.is_current(schedule):
             return True
+        if schedule.is_pending:
+            is_abandoned = abs(self._wall_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
+            return await self._service.resolve(schedule, Deadline(_STEP_S), aborts=is_abandoned)
         before = schedule.stored.progress
         try:
             progress = await self._advance(schedule)

@@ -18,7 +18,9 @@ from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.schedules.directory import Schedule, ScheduleDirectory
 from node.schedules.occurrences import check_accepted, stored_record
+from node.schedules.pending import outcome_of
 from node.schedules.timeline import first_progress
+from node.transactions.service import TransactionService
 from node.v1.schedules_pb2 import ScheduleCreator, StoredSchedule
 from quorumq.v1 import schedules_pb2 as pb
 
@@ -43,6 +45,7 @@ class ScheduleService:
         self,
         router: PartitionRouter,
         objects: ObjectStore,
+        transactions: TransactionService,
         random: RandomSource,
         wall_ms: Callable[[], int],
     ) -> None:
@@ -50,6 +53,7 @@ class ScheduleService:
         self.queues = QueueDirectory(router.catalog)
         self._router = router
         self._objects = objects
+        self._transactions = transactions
         self._random = random
         self._wall_ms = wall_ms
         # By principal: before this version of the catalog, no limit can have been reached.
@@ -63,10 +67,12 @@ class ScheduleService:
         *,
         check: Callable[[Topic], None],
         is_restricted: bool,
+        awaited_session: str = "",
     ) -> tuple[Schedule, bool]:
         """Returns the schedule, and whether it existed. The request has its namespace and a full
-        topic name. `check` sees the topic that stores the occurrences, and may refuse it."""
-        stored = self._new(request, creator)
+        topic name. `check` sees the topic that stores the occurrences, and may refuse it. With
+        `awaited_session`, a new schedule is pending."""
+        stored = self._new(request, creator, awaited_session)
         key = schedule_key(request.namespace, stored.schedule_id)
         found: list[Schedule] = []
 
@@ -74,9 +80,6 @@ class ScheduleService:
             topic, subscription_id = self._target(request)
             check(topic)
             if (old := self.directory.get(key)) is not None:
-                if old.next_at_ms and old.stored.digest != stored.digest:
-                    text = f"schedule {stored.schedule_id!r} exists with other contents"
-                    raise RequestRefused("ALREADY_EXISTS", text)
                 found.append(old)
                 return None
             check_accepted(stored, topic)
@@ -91,12 +94,11 @@ class ScheduleService:
                 request_id=request_id,
             )
 
-        await self._router.ensure_cluster_version(features.SCHEDULES)
+        version = features.PENDING_SCHEDULES if awaited_session else features.SCHEDULES
+        await self._router.ensure_cluster_version(version)
         while (row := await self._objects.write(make, deadline)) is None:
-            if (old := found.pop()).stored.digest == stored.digest:
-                return old, True
-            # An overwritten object would keep its number, and with it its transactions' session.
-            await self.remove(old, deadline)
+            if await self._is_repeat(found[-1], stored, deadline):
+                return found[-1], True
         if (created := self.directory.decode(row)) is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the target has just been deleted")
         return created, False
@@ -105,7 +107,9 @@ class ScheduleService:
         """Uses this node's catalog as it is if the controller does not answer."""
         await self._router.ensure_cluster_version(features.SCHEDULES)
         await self._objects.refresh(deadline)
-        return (one for one in self.directory.all().values() if one.next_at_ms)
+        return (
+            one for one in self.directory.all().values() if one.next_at_ms and not one.is_pending
+        )
 
     async def cancel(self, key: str, deadline: Deadline, check: Callable[[Schedule], None]) -> bool:
         """Returns whether the schedule was unfinished. `check` may refuse the cancellation."""
@@ -138,11 +142,47 @@ class ScheduleService:
 
         return await self._objects.write(make, deadline) is not None
 
+    async def resolve(self, schedule: Schedule, deadline: Deadline, *, aborts: bool) -> bool:
+        """Concludes a pending schedule. Returns False if its transaction may still commit, which
+        `aborts` prevents."""
+        key = schedule.stored.awaited_session
+        is_committed = await outcome_of(self._transactions, key, deadline, aborts=aborts)
+        if is_committed is not None:
+            await self.conclude(schedule, deadline, is_committed=is_committed)
+        return is_committed is not None
+
+    async def conclude(self, schedule: Schedule, deadline: Deadline, *, is_committed: bool) -> None:
+        """Puts a pending schedule into effect or deletes it, unless that has been done."""
+        if is_committed:
+            stored = StoredSchedule()
+            stored.CopyFrom(schedule.stored)
+            stored.awaited_session = ""
+            await self.update(schedule, stored, deadline)
+        else:
+            await self.remove(schedule, deadline)
+
     def is_current(self, schedule: Schedule) -> bool:
         row = self._router.catalog.object_by_name(SCHEDULE_KIND, schedule.row.name)
         return row is not None and row.revision == schedule.row.revision
 
-    def _new(self, request: pb.CreateScheduleRequest, creator: ScheduleCreator) -> StoredSchedule:
+    async def _is_repeat(self, old: Schedule, new: StoredSchedule, deadline: Deadline) -> bool:
+        """Returns whether `old` stands for `new`. Otherwise the creation has to be tried again."""
+        if old.is_pending and old.stored.awaited_session != new.awaited_session:
+            # A client repeats a transaction after a failover, and cannot wait for the timer.
+            await self.resolve(old, deadline, aborts=True)
+        elif old.stored.digest == new.digest:
+            return True
+        elif old.next_at_ms:
+            text = f"schedule {new.schedule_id!r} exists with other contents"
+            raise RequestRefused("ALREADY_EXISTS", text)
+        else:
+            # An overwritten object would keep its number, and with it its transactions' session.
+            await self.remove(old, deadline)
+        return False
+
+    def _new(
+        self, request: pb.CreateScheduleRequest, creator: ScheduleCreator, awaited_session: str
+    ) -> StoredSchedule:
         if not request.HasField("record"):
             raise bad_request("record", "is required")
         stored = StoredSchedule(
@@ -155,6 +195,7 @@ class ScheduleService:
             contents = stored.SerializeToString(deterministic=True)
             stored.digest = hashlib.sha256(f"{request.topic} ".encode() + contents).digest()
         stored.creator.CopyFrom(creator)
+        stored.awaited_session = awaited_session
         stored.progress.CopyFrom(first_progress(request.timing, self._wall_ms()))
         if (excess := stored.ByteSize() + _PROGRESS_BYTES_MAX - OBJECT_BYTES_MAX) > 0:
             text = f"with its names and its creator's groups, it has {excess} bytes too many"

@@ -24,6 +24,7 @@ from node.observability.counters import NodeCounters, ScheduleGauges
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused
 from node.schedules.directory import Schedule
+from node.schedules.pending import GRACE_MS
 from node.schedules.rounds import RoundRunner
 from node.schedules.service import ScheduleService
 from node.schedules.timeline import is_corrected
@@ -103,6 +104,12 @@ class ScheduleTimer:
     def _search(self, schedules: Collection[Schedule]) -> float:
         """Queues the due schedules, and returns the seconds until the next search."""
         now_ms = self._cluster.time.now_ms()
+        pending = [
+            one
+            for one in schedules
+            if one.is_pending and abs(now_ms - one.planned_at_ms) >= GRACE_MS
+        ]
+        schedules = [one for one in schedules if not one.is_pending]
         unfinished = [one for one in schedules if one.next_at_ms]
         due = sorted((one for one in unfinished if one.next_at_ms <= now_ms), key=_NEXT_AT)
         self._counters.schedules = ScheduleGauges(
@@ -116,7 +123,7 @@ class ScheduleTimer:
             for one in schedules
             if is_corrected(one.planned_at_ms, now_ms) and not 0 < one.next_at_ms <= now_ms
         )
-        self._queue([*due, *stranded, *_expired(schedules, now_ms)])
+        self._queue([*due, *stranded, *pending, *_expired(schedules, now_ms)])
         later_ms = (one.next_at_ms - now_ms for one in unfinished if one.next_at_ms > now_ms)
         return min(_LOOK_S, min(later_ms, default=math.inf) / 1000)
 
@@ -158,7 +165,7 @@ class ScheduleTimer:
         try:
             self._rate.take(1 + len(schedule.row.value) // _ROUND_BYTES)
             await asyncio.sleep(self._rate.wait_s())
-            with suppress(RequestRefused):  # The controller is unavailable.
+            with suppress(RequestRefused):  # The controller or a coordinator is unavailable.
                 if schedule.next_at_ms:
                     has_succeeded = await self._rounds.run(schedule)
                 else:

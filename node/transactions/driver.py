@@ -13,7 +13,12 @@ from typing import NoReturn
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.tasks import TaskGroup
-from node.metadata.objects.schedule_sessions import serves_schedule
+from node.metadata.catalog_access import CatalogAccess
+from node.metadata.objects.schedule_sessions import (
+    awaited_sessions,
+    may_be_awaited,
+    serves_schedule,
+)
 from node.metadata.partition_router import PartitionRouter, propose
 from node.observability.counters import NodeCounters
 from node.partition.commands import Coordinate, Coordinated
@@ -41,12 +46,14 @@ class CoordinatorDriver:
     def __init__(
         self,
         router: PartitionRouter,
+        access: CatalogAccess,
         participants: Participants,
         attempts: RunningAttempts,
         counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
+        self._access = access
         self._participants = participants
         self._attempts = attempts
         self._probed: dict[str, None] = {}
@@ -204,8 +211,16 @@ class CoordinatorDriver:
         now = table.circumstances("", stamp.log_time_ms, stamp.wall_time_ms)
         idle = (row.key for row in found if rows.is_idle(row, now))
         if keys := [key for key in idle if not serves_schedule(self._router.catalog, key)]:
-            command = own.CoordinatorCommand(expire=own.ExpireRows(keys=keys))
-            self._tasks.start(self._attempt(local, command), name="transaction expiry")
+            self._tasks.start(self._forget(local, keys), name="transaction expiry")
+
+    async def _forget(self, local: LocalReplica, keys: list[str]) -> None:
+        """Spares the sessions that pending schedules name, which a stale catalog may not show."""
+        if doubtful := {key for key in keys if may_be_awaited(key)}:
+            if await self._access.fresh(Deadline(_MARKER_S)):
+                doubtful &= awaited_sessions(self._router.catalog)
+            keys = [key for key in keys if key not in doubtful]
+        if keys:
+            await self._attempt(local, own.CoordinatorCommand(expire=own.ExpireRows(keys=keys)))
 
     async def _attempt(self, local: LocalReplica, command: own.CoordinatorCommand) -> None:
         """If the command is lost, it is due again at a later tick."""

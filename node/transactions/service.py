@@ -48,7 +48,7 @@ class TransactionService:
         coordinators = Coordinators(
             router,
             CoordinatorPlacement(router, access, plan_topic),
-            CoordinatorDriver(router, participants, attempts, counters, tasks),
+            CoordinatorDriver(router, access, participants, attempts, counters, tasks),
             ProducerIds(cluster),
             random,
         )

@@ -1,12 +1,19 @@
-"""Names the coordinator's row in which a schedule runs its transactions."""
+"""Names the coordinators' rows whose outcomes schedules depend on."""
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from google.protobuf.message import DecodeError
+
 from node.metadata.objects.model import SCHEDULE_KIND, StoredObject
 from node.metadata.topics.tables import TopicTables
+from node.v1.schedules_pb2 import StoredSchedule
 
 # The coordinator treats such a key as a session. Those of clients contain a second `~`.
 _PREFIX = "~schedule "
+# A session whose transaction creates schedules has a name that begins with this.
+CREATING_PREFIX = "schedules-"
 
 
 def schedule_session(row: StoredObject) -> str:
@@ -22,3 +29,16 @@ def serves_schedule(catalog: TopicTables, key: str) -> bool:
     row = catalog.object_by_name(SCHEDULE_KIND, name)
     is_catalog_behind = catalog.counters.wall_ms <= int(created_at_ms)
     return is_catalog_behind or (row is not None and schedule_session(row) == key)
+
+
+def may_be_awaited(key: str) -> bool:
+    return f"~{CREATING_PREFIX}" in key
+
+
+def awaited_sessions(catalog: TopicTables) -> set[str]:
+    """Returns the keys of the sessions that pending schedules name."""
+    keys = set()
+    for row in catalog.objects_of(SCHEDULE_KIND):
+        with suppress(DecodeError):  # A restore can store an unchecked value.
+            keys.add(StoredSchedule.FromString(row.value).awaited_session)
+    return keys

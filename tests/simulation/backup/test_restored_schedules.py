@@ -2,6 +2,10 @@
 
 import asyncio
 
+import pytest
+
+from node.api.context import RequestContext
+from quorumq.v1 import schedules_pb2 as pb
 from tests.simulation.backup.harness import is_release, once, play
 from tests.simulation.schedules.harness import finished, numbers
 
@@ -20,6 +24,36 @@ def test_occurrences_during_a_backup_are_not_lost():
             assert set(await numbers(client, "q", "long")) == set(range(1, 13))
             assert (await numbers(client, "q", "long"))[:4] == [1, 2, 3, 4]
             assert set(await numbers(client, "q", "short")) == {1}
+
+    play(scenario)
+
+
+@pytest.mark.longer
+def test_a_schedule_whose_transaction_commits_during_a_backup_is_kept():
+    async def scenario(scene):
+        await scene.client.admin.create_topic("t")
+        api, context = scene.cluster.nodes[1].services.api, RequestContext()
+        session = api.transactions.new_creating_session()
+        request = pb.CreateScheduleRequest(topic="t", record={}, timing={"delay_ms": 3_600_000})
+        stored, may_commit = asyncio.Event(), asyncio.Event()
+
+        async def transact():
+            publisher = await api.routing.open_publisher(context)
+            async with api.schedules.pending(session).committing([request], lambda c: c(context)):
+                stored.set()
+                await may_commit.wait()
+                await api.transactions.commit_buffered(publisher, [], [], context, session)
+            publisher.close()
+
+        async def commit():
+            may_commit.set()
+            await task
+
+        task = asyncio.ensure_future(transact())
+        await stored.wait()
+        await scene.create(once(is_release, commit))
+        async with scene.restored() as client:
+            assert len(await client.schedules.list_schedules()) == 1
 
     play(scenario)
 

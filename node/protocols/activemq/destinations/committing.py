@@ -6,7 +6,6 @@ import asyncio
 from contextlib import ExitStack
 
 from node.api.consuming import Disposition
-from node.api.exchange_publishing import RoutedMessage
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.feeds import Feed, Taken
 from node.protocols.activemq.destinations.parts import ClientParts
@@ -40,12 +39,6 @@ async def commit(
     parts.new_context().client.published += len(messages)
     for taken, disposition, cause in afterwards:
         settlements.settle(taken, disposition, cause)
-    for request in transaction.schedules:
-        try:
-            await sender.schedule(request)
-        except RequestRefused as refused:
-            text = f"the transaction has committed, but a schedule failed: {refused.error.message}"
-            raise DestinationError(Problem.OUTCOME_UNKNOWN, text, refused) from None
 
 
 async def _commit_atomically(
@@ -72,14 +65,15 @@ async def _commit_atomically(
                 afterwards.append(
                     (part, disposition if request is None else Disposition.COMMITTED, cause)
                 )
-        await _store(transaction.buffer.messages, acks, parts, sender)
+        await _store(transaction, acks, parts, sender)
     return afterwards
 
 
 async def _store(
-    messages: list[RoutedMessage], acks: list[AckRequest], parts: ClientParts, sender: Sender
+    transaction: Transaction, acks: list[AckRequest], parts: ClientParts, sender: Sender
 ) -> None:
-    if not (messages or acks):
+    messages = transaction.buffer.messages
+    if not (messages or acks or transaction.schedules):
         return
     publisher = await sender.publisher()
     if messages:
@@ -87,7 +81,15 @@ async def _store(
             await earlier
         if not publisher.has_room:
             await publisher.room()
-    if acks or not publisher.is_atomic(messages):
+    if transaction.schedules:
+        session = parts.api.transactions.new_creating_session()
+        pending = parts.api.schedules.pending(session)
+        async with pending.committing(transaction.schedules, parts.patiently):
+            context = parts.new_context()
+            await parts.api.transactions.commit_buffered(
+                publisher, messages, acks, context, session
+            )
+    elif acks or not publisher.is_atomic(messages):
         await parts.api.transactions.commit_buffered(publisher, messages, acks, parts.new_context())
     elif (refused := (await publisher.store(messages))[0]) is not None:
         raise refused
