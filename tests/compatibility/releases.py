@@ -26,6 +26,7 @@ COMMITS = {
     "3060666": "30606661f08f7dd9ef5c1e82390fb057a43eadee",
     "5c4ed57": "5c4ed572359e4fa4f36cfbdda630073ab90a16fb",
     "a23290fc": "a23290fc041efd7d165aee108d52966bdc026ba1",
+    "df9194ee": "df9194ee0e572909466ddd12a30c4047dd747335",
 }
 _TIMEOUT_S = 200
 _LOCATE_PACKAGES = (

@@ -18,7 +18,7 @@ async def test_the_library_is_served(cluster: LocalCluster, release: Releases, a
     await release("b8c6abc").program("legacy_client", cluster.servers, area)
 
 
-@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc"])
+@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc", "df9194ee"])
 async def test_later_libraries_read_the_same_produce_responses(
     cluster: LocalCluster, release: Releases, commit: str
 ) -> None:

@@ -11,7 +11,7 @@ from tests.compatibility.releases import Releases
 from tests.compatibility.stored_data import FREQUENT_CHECKPOINTS, SETTINGS, check_data_survived
 
 
-@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc"])
+@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc", "df9194ee"])
 async def test_the_folders_of_a_killed_cluster_open_whole(release: Releases, commit: str) -> None:
     old, settings = release(commit), SETTINGS | FREQUENT_CHECKPOINTS
     async with LocalCluster(environment=old.environment, settings=settings) as cluster:
