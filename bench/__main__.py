@@ -34,6 +34,7 @@ from bench.profiler import NoProfiler, Profiler
 from bench.run import Options, measure
 from bench.security_cost import COMPARED, security_cost
 from bench.targets import SCENARIOS
+from bench.worst_input.command import worst_input
 from clients.conformance.driver import LANGUAGES, AdapterFailed, LibraryError
 from quorumq import QuorumqError
 
@@ -177,6 +178,7 @@ def _scenario(name: str) -> click.Command:
 
 main.add_command(compare)
 main.add_command(counts)
+main.add_command(worst_input)
 for _name in SCENARIOS:
     main.add_command(_scenario(_name))
 

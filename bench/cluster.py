@@ -168,6 +168,10 @@ class LaunchedCluster:
         nodes = self._status["nodes"] if self._activemq else {}
         return {int(i): node["openwire_url"] for i, node in nodes.items()}
 
+    def node_status(self, node_id: int) -> dict[str, Any]:
+        """Returns what the launcher reports about a node, such as all its addresses."""
+        return dict(self._status["nodes"][str(node_id)])
+
     async def kill(self, node_id: int) -> None:
         await self._ask(f"kill {node_id}")
 

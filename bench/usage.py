@@ -100,6 +100,11 @@ def peak_rss_mb(pid: int) -> float:
     return int(fields[0]) * 1024 / 1e6 if fields else 0.0
 
 
+def reset_peak_rss(pid: int) -> None:
+    """Lowers the high-water mark of a process's memory to its current size."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
 def open_descriptors(pid: int) -> int:
     """Returns the number of files and sockets that a running process has open."""
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))

@@ -100,6 +100,7 @@ class BrokerApi:
         self.log_reading = log_reading
         self.queues = queues
         self.routing = routing
+        self.work = routing.work
         self.consuming = consuming
         self.destinations = destinations
         self.groups = groups

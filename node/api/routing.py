@@ -47,6 +47,7 @@ class RoutingApi:
         disk: DiskRoom,
     ) -> None:
         self.barrier = core.barrier
+        self.work = core.work
         self._core = core
         self._topology = core.topology
         self._admission = admission

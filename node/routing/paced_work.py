@@ -1,4 +1,4 @@
-"""Runs routing work in steps, within the work budget that the node's queues also use."""
+"""Runs routing and parsing in steps, within the work budget that the node's queues also use."""
 
 from __future__ import annotations
 

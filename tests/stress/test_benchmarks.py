@@ -10,6 +10,7 @@ import pytest
 
 from bench.counts.command import OPERATIONS
 from bench.targets import SCENARIOS
+from bench.worst_input.command import MODULES
 
 
 @pytest.mark.exhaustive
@@ -56,3 +57,13 @@ async def test_every_operation_is_counted() -> None:
     for roles in lines:
         assert roles["leader"]["python_calls"] > roles["follower"]["python_calls"] > 0
         assert all(counts["allocations"] > 0 for counts in roles.values())
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("module", MODULES)
+async def test_every_worst_input_gets_its_expected_answer(module: str) -> None:
+    output = await _bench("worst-input", f"{module}.", "--json")
+    lines = [json.loads(line) for line in output.splitlines()]
+    assert [line for line in lines if line["failed"]] == []
+    assert max(line["hold_ms"] for line in lines) > 0
