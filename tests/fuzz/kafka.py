@@ -117,7 +117,7 @@ def read_back(data: bytes) -> dict[int, PlainRecord]:
         body = memoryview(decompress(header.attributes & CODEC_MASK, body, 1 << 30))
         (plain,) = MemoryRecords(framed(batch.base_offset, header._replace(attributes=0), body))
         data = data[batch.size_in_bytes :]
-        for one in plain:
+        for one in () if batch.is_control_batch else plain:
             records[one.offset] = one.timestamp, one.key, one.value, list(one.headers)
     return records
 

@@ -11,9 +11,11 @@ from typing import NamedTuple
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
 from node.protocols.kafka.batch_format import (
+    CONTROL,
     HEADER_BYTES,
     MAGIC,
     NO_TIMESTAMP,
+    TRANSACTIONAL,
     KafkaBatchHeader,
     framed,
 )
@@ -32,8 +34,12 @@ from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
 # A step of this many records and headers, or bytes, takes a few milliseconds.
 STEP_ITEMS, STEP_BYTES = 10_000, 1 << 20
 _MERGED_HEADERS_MAX = 100_000
-_OFFSET_DELTA_MAX = 2**31 - 1
 _UNLIMITED_BYTES = 1 << 62
+# No producer has the id 0. The record's key and value are all zeros: version 0 of an abort.
+_MARKER_HEADER = KafkaBatchHeader(
+    TRANSACTIONAL | CONTROL, 0, NO_TIMESTAMP, NO_TIMESTAMP, 0, 0, record_count=1
+)
+_ABORT_RECORD = bytes.fromhex("20 00 00 00 08 00000000 0c 000000000000 00")
 
 
 class _KafkaColumns(NamedTuple):
@@ -55,7 +61,7 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
     count, columns = batch.record_count, batch.records.records
     deltas: Sequence[int] = batch.offset_deltas[:] or range(count)
     if not count:
-        yield empty_batch(delivery.base_offset, delivery.next_offset)
+        yield gap_marker(delivery.next_offset)
         return
     codec, has_details = batch_codec(columns.protocol_data[0] if columns.protocol_data else b"")
     if codec == KafkaCodec.ZSTD and not allows_zstd:
@@ -79,11 +85,13 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
         first = end
 
 
-def empty_batch(base_offset: int, next_offset: int) -> bytes:
-    """Returns a batch without records, which moves a consumer to `next_offset`."""
-    base_offset = max(base_offset, next_offset - _OFFSET_DELTA_MAX)
-    header = KafkaBatchHeader(0, next_offset - base_offset - 1, NO_TIMESTAMP, NO_TIMESTAMP)
-    return framed(base_offset, header, b"")
+def gap_marker(next_offset: int) -> bytes:
+    """Returns a batch that moves a consumer over removed records, to `next_offset`.
+
+    Kafka's logs never end in a gap, and several clients fail or spin on a batch without records.
+    All of them advance past an abort marker, and commit the offset after it.
+    """
+    return framed(next_offset - 1, _MARKER_HEADER, _ABORT_RECORD)
 
 
 def _is_uniform(columns: RecordColumns, count: int) -> bool:

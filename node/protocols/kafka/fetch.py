@@ -12,7 +12,7 @@ from kafka.protocol.consumer import FetchRequest
 
 from node.api.log_reading import FetchedPartition, LogReadingApi
 from node.auth.quotas import Traffic
-from node.protocols.kafka.batch_encoder import empty_batch, encode_steps
+from node.protocols.kafka.batch_encoder import encode_steps, gap_marker
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.fetch_response import FetchAnswer, encode_fetch_response
@@ -171,7 +171,7 @@ class KafkaFetch(KafkaModule):
             if not deliveries:
                 await room.count_work(_STEP_BYTES)
         if not batches and one.refused is None and one.offset > start:
-            return [empty_batch(start, one.offset)]
+            return [gap_marker(one.offset)]
         return batches
 
 

@@ -9,7 +9,7 @@ from kafka.record.memory_records import MemoryRecords
 from node.api.records import encode_batch
 from node.protocols.kafka import batch_decoder
 from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
-from node.protocols.kafka.batch_encoder import STEP_ITEMS, empty_batch, encode_steps
+from node.protocols.kafka.batch_encoder import STEP_ITEMS, encode_steps, gap_marker
 from node.protocols.kafka.batch_format import parse_header
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.records.compression import decompressed
@@ -195,6 +195,8 @@ def test_gaps_keep_their_offsets(headers):
 
 
 @pytest.mark.parametrize("end", [6, 2**40])
-def test_an_empty_batch_ends_where_the_gap_does(end):
-    (batch,) = MemoryRecords(empty_batch(5, end))
-    assert (list(batch), batch.next_offset) == ([], end)
+def test_a_gap_ends_with_an_abort_marker(end):
+    (batch,) = MemoryRecords(gap_marker(end))
+    assert batch.validate_crc()
+    assert (batch.is_control_batch, batch.is_transactional, batch.next_offset) == (True, True, end)
+    assert [(record.offset, record.abort) for record in batch] == [(end - 1, True)]
