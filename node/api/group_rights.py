@@ -46,11 +46,18 @@ def may_use(
     return not is_taken or context.has(Permission(action))
 
 
+def consumable(
+    group: HostedGroup, topics: Iterable[str], context: RequestContext
+) -> tuple[str, ...]:
+    return tuple(
+        name for name in topics if context.has(Permission(Action.CONSUME, name, group.key))
+    )
+
+
 def may_join(group: HostedGroup, request: GroupJoin, context: RequestContext) -> bool:
     """The group's creator may join with new topics while members still hold the revoked ones."""
-    if not all(map(context.has, topic_rights(Action.CONSUME, group, request.topics))):
-        return False
-    if not request.topics and not _may_consume_anything(context):
+    topics = request.topics
+    if not (consumable(group, topics, context) if topics else _may_consume_anything(context)):
         return is_granted(Action.CONSUME, group, context)
     is_owner = group.owner == context.principal.name
     return is_owner or may_use(Action.CONSUME, group, context, [MemberClaim(request.member_id)])

@@ -22,7 +22,14 @@ from typing import TypeVar
 from node.api.admission import Admission
 from node.api.changes import admitted_change
 from node.api.context import RequestContext
-from node.api.group_rights import is_granted, may_delete, may_join, may_use, topic_rights
+from node.api.group_rights import (
+    consumable,
+    is_granted,
+    may_delete,
+    may_join,
+    may_use,
+    topic_rights,
+)
 from node.api.rules import denied, missing_right
 from node.auth.permissions import Action
 from node.consume.groups.commits import Enlist, Failure, Failures
@@ -94,9 +101,14 @@ class GroupApi:
             return await self._coordinator.locator.find()
 
     async def join(self, name: str, request: GroupJoin, context: RequestContext) -> GroupJoined:
-        """Returns when the rebalance has chosen the members of the next generation."""
+        """Returns when the rebalance has chosen the members of the next generation.
+
+        Topics that the caller may not consume do not become the group's. The member may be assigned
+        their partitions, whose offsets and records are then refused one by one.
+        """
         async with self._open("JoinGroup", name, context, None) as (term, group):
             self._require("JoinGroup", context, may_join(group, request, context))
+            request = replace(request, topics=consumable(group, request.topics, context))
             principal = context.principal.name
             return await self._coordinator.membership.join(term, group, request, principal)
 
@@ -147,10 +159,11 @@ class GroupApi:
             if partitions is None:
                 rights = topic_rights(Action.DESCRIBE, group, sorted(group.topics))
                 topics = [right.topic for right in rights if right.topic and context.has(right)]
-                return await commits.fetch(term, group, commits.partitions_of(topics)), {}
+                return await commits.fetch(term, group, commits.partitions_of(topics))
             failures = self._forbidden("OffsetFetch", context, Action.DESCRIBE, group, partitions)
             allowed = [one for one in partitions if one not in failures]
-            return await commits.fetch(term, group, allowed), failures
+            offsets, conflicts = await commits.fetch(term, group, allowed)
+            return offsets, failures | conflicts
 
     async def describe(self, name: str, context: RequestContext) -> GroupDescription:
         async with self._open("DescribeGroup", name, context, Action.DESCRIBE) as (_, group):

@@ -101,6 +101,12 @@ class FetchService:
         The caller must have set the topic of every partition that is not refused.
         """
         deadline = Deadline(wait_s)
+        # A denial lasts, so answering it at once would make the client poll its other topics.
+        partitions = [
+            one
+            for one in partitions
+            if not one.refused or one.refused.reason != "PERMISSION_DENIED"
+        ]
         await self._locate([one for one in partitions if one.refused is None])
         if not partitions or any(one.refused for one in partitions):
             return

@@ -13,7 +13,7 @@ from node.consume.groups.model import (
     MemberClaim,
     PartitionName,
 )
-from node.consume.groups.offsets import GroupOffsets
+from node.consume.groups.offsets import GroupOffsets, used_by_others
 from node.consume.groups.term import STEP_S, CoordinatorTerm
 from node.metadata.partition_router import PartitionRouter
 from node.partition.commands import POSITION_METADATA_BYTES_MAX, TransactionRef
@@ -133,18 +133,32 @@ class GroupCommits:
 
     async def fetch(
         self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName]
-    ) -> dict[PartitionName, CommittedOffset]:
-        """Returns the offsets that exist, or that a transaction has staged."""
+    ) -> tuple[dict[PartitionName, CommittedOffset], Failures]:
+        """Returns the offsets that exist, or that a transaction has staged.
+
+        While the group has members, it also returns the partitions that belong to other kinds of
+        consumers. A member does not read a partition whose offset it cannot fetch.
+        """
         if group.commits:
             # A partition's new owner must see what its previous owner was allowed to commit.
             await asyncio.wait(list(group.commits))
         deadline = Deadline(STEP_S)
+        conflicts: Failures = {}
 
         async def read(name: PartitionName) -> CommittedOffset:
             found = self._offsets.find(group.key, name[0])
+            if (
+                found is None
+                and group.machine.members
+                and self._offsets.is_queue(group.key, name[0])
+            ):
+                conflicts[name] = used_by_others(group.key, name[0])
             if found is None or not 0 <= name[1] < found[0].partitions:
                 return CommittedOffset()
             stored = await self._offsets.read(found[0].group_ids[name[1]], found[1], deadline)
+            if stored.has_owner and group.machine.members:
+                conflicts[name] = used_by_others(group.key, name[0])
+                return CommittedOffset()
             return CommittedOffset(stored.offset, stored.metadata, is_stable=not stored.is_staged)
 
         offsets = {}
@@ -158,7 +172,7 @@ class GroupCommits:
                 raise GroupRefused(GroupError.NOT_COORDINATOR, str(answer))
         # A deposed coordinator may not know a subscription, and would report no offsets.
         await term.confirm(deadline)
-        return offsets
+        return offsets, conflicts
 
     def partitions_of(self, names: Iterable[str]) -> list[PartitionName]:
         topics = map(self._router.catalog.topic_by_name, names)

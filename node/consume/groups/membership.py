@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from typing import TypeVar
 
 from cluster.api import RandomSource
+from node.consume.groups.commits import Failure
 from node.consume.groups.hosted import HostedGroup
 from node.consume.groups.model import (
     GROUP_MEMBERS_MAX,
@@ -24,10 +26,11 @@ from node.consume.groups.model import (
     GroupSynced,
     MemberClaim,
 )
-from node.consume.groups.offsets import GroupOffsets, has_owner
+from node.consume.groups.offsets import GroupOffsets, has_owner, used_by_others
 from node.consume.groups.term import STEP_S, CoordinatorTerm
 from node.metadata.topics.tables import TopicTables
 from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_each
 
 T = TypeVar("T")
@@ -58,7 +61,8 @@ class GroupMembership:
             if self._unopened(group, request.topics):
                 await stack.enter_async_context(group.opening)
             try:
-                opened = await self._open(group, self._unopened(group, request.topics))
+                opened, refusals = await self._open(group, self._unopened(group, request.topics))
+                request = _without(request, refusals)
             except BaseException:
                 # The client may give up, and the next rebalance must not wait for it.
                 group.machine.forget_promises(request.member_id)
@@ -111,26 +115,27 @@ class GroupMembership:
             )
         ]
 
-    async def _open(self, group: HostedGroup, topics: Sequence[str]) -> dict[str, str]:
-        """Returns the id of each topic's subscription, which no native consumer is using."""
+    async def _open(
+        self, group: HostedGroup, topics: Sequence[str]
+    ) -> tuple[dict[str, str], dict[str, Failure]]:
+        """Returns the ids of the subscriptions that no native consumer is using, and the reason why
+        the group cannot have each other topic. Raises RequestRefused if a retry may help."""
         deadline = Deadline(STEP_S)
-        opened: dict[str, str] = {}
 
-        async def open_topic(name: str) -> GroupRefused | None:
+        async def open_topic(name: str) -> str | Failure:
             try:
                 topic, row = await self._offsets.ensure(group.key, name, deadline)
-            except GroupRefused as refused:
+            except (GroupRefused, RequestRefused) as refused:
+                if isinstance(refused, RequestRefused) and refused.reason != "QUOTA":
+                    raise
                 return refused
-            opened[name] = row.subscription_id
             if has_owner(await self._offsets.begin(topic, row, Deadline(_PROBE_S))):
-                text = f"native consumers are using subscription {row.name} of {name}"
-                return GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
-            return None
+                return used_by_others(group.key, name)
+            return row.subscription_id
 
-        for refused in await ask_each(topics, open_topic) if topics else ():
-            if refused is not None:
-                raise refused
-        return opened
+        answers = dict(zip(topics, await ask_each(topics, open_topic), strict=True))
+        opened = {name: one for name, one in answers.items() if isinstance(one, str)}
+        return opened, {name: one for name, one in answers.items() if not isinstance(one, str)}
 
     async def _exclude_others(
         self, term: CoordinatorTerm, group: HostedGroup, opened: dict[str, str], member_id: str
@@ -139,11 +144,22 @@ class GroupMembership:
         group.machine.changes += 1
         try:
             await group.save(Deadline(STEP_S))
-            group.opened.update(await self._open(group, list(opened)))
+            opened, refusals = await self._open(group, list(opened))
+            if refusals:  # The member's next attempt leaves that topic out.
+                raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
+            group.opened.update(opened)
         except BaseException:
             with suppress(GroupRefused):
                 group.machine.leave(MemberClaim(member_id), term.now_ms)
             raise
+
+
+def _without(request: GroupJoin, refusals: Mapping[str, Failure]) -> GroupJoin:
+    """Leaves the refused topics out. A member that would have none left is refused itself."""
+    topics = tuple(name for name in request.topics if name not in refusals)
+    if refusals and not topics:
+        raise next(iter(refusals.values()))
+    return replace(request, topics=topics)
 
 
 def _check_join(request: GroupJoin) -> None:

@@ -68,6 +68,11 @@ class GroupOffsets:
         row = topic and self._catalog.subscription_by_name(topic.number, key)
         return (topic, row) if topic and row and row.kind is SubscriptionKind.STREAM else None
 
+    def is_queue(self, key: str, name: str) -> bool:
+        topic = self._catalog.topic_by_name(name)
+        row = topic and self._catalog.subscription_by_name(topic.number, key)
+        return row is not None and row.kind is not SubscriptionKind.STREAM
+
     def is_kept(self, key: str, name: str) -> bool:
         """Returns whether the group has a subscription, or may get one from a running restore."""
         return bool(self.find(key, name) or self._catalog.hidden_topic(name))
@@ -78,8 +83,7 @@ class GroupOffsets:
         if self._catalog.subscription_by_name(topic.number, key) is None:
             await self._create(key, topic, deadline)
         if (found := self.find(key, name)) is None:
-            text = f"subscription {key} of {name} is not of kind STREAM"
-            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
+            raise used_by_others(key, name)
         return found
 
     async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> Offsets:
@@ -164,6 +168,11 @@ async def _propose_commit(
     reply = await propose(local, CommitPositions(stamp, (commit,)))
     assert isinstance(reply, PositionsCommitted), f"{reply}"
     return reply.results[0]
+
+
+def used_by_others(key: str, name: str) -> GroupRefused:
+    text = f"subscription {key} of {name} is a queue, or native consumers are using it"
+    return GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
 
 
 def is_automatic(row: Subscription) -> bool:

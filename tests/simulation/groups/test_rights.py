@@ -71,10 +71,8 @@ async def test_a_revoked_topic_does_not_lock_a_group_out_of_its_other_topics(set
     with fails("TOPIC_AUTHORIZATION_FAILED"):
         await member.commit(0, topic=OTHER)
     newcomer = SimulatedMember(setup.cluster, "billing", TOPIC, context=bob)
-    for request in (member.join(), newcomer.join()):
-        with refused("PERMISSION_DENIED"):
-            await request
-    member.topics = (TOPIC,)
+    with refused("PERMISSION_DENIED"):
+        await newcomer.join()
     await member.enter()
     await member.leave()
     await newcomer.enter()
@@ -91,3 +89,20 @@ async def test_a_revoked_topic_does_not_lock_a_group_out_of_its_other_topics(set
     await setup.revoke("alice", *rights)
     await setup.grant("alice", "consume shop/new")
     await SimulatedMember(setup.cluster, "billing", "shop/new", context=alice).enter()
+
+
+@secured
+async def test_a_topic_that_a_member_may_not_read_does_not_become_the_groups(setup):
+    await setup.topic(OTHER)
+    alice = await setup.user("alice", f"consume {TOPIC}", f"describe {OTHER}")
+    with refused("PERMISSION_DENIED"):
+        await SimulatedMember(setup.cluster, "billing", OTHER, context=alice).join()
+    member = SimulatedMember(setup.cluster, "billing", TOPIC, OTHER, context=alice)
+    await member.enter()
+    await member.commit(0)
+    with fails("TOPIC_AUTHORIZATION_FAILED"):
+        await member.commit(0, topic=OTHER)
+    catalog = setup.cluster.brokers()[0].catalog
+    assert catalog.subscription_by_name(catalog.topic_by_name(OTHER).number, "billing") is None
+    await setup.grant("alice", f"consume {OTHER}")
+    await member.commit(0, topic=OTHER)

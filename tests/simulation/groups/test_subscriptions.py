@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.api.groups import GroupState
 from node.consume.groups import coordinator
 from quorumq.v1 import admin_pb2 as admin
@@ -91,6 +93,28 @@ async def test_a_queue_of_the_groups_name_is_left_alone(cluster):
             await request
     await member.api.delete("billing", ANYONE)
     assert await subscriptions(cluster) == [(TOPIC, "billing")]
+
+
+@pytest.mark.parametrize("kind", ["QUEUE", "STREAM"])
+def test_a_subscription_that_others_use_keeps_a_member_from_that_topic_only(kind):
+    @simulated(nodes=1)
+    async def scenario(cluster):
+        api, free = api_of(cluster), "default/free"
+        for name in (TOPIC, free):
+            await filled_topic(cluster, name, partitions=1)
+        config = {"kind": f"SUBSCRIPTION_KIND_{kind}"}
+        request = admin.CreateSubscriptionRequest(topic=TOPIC, name="billing", config=config)
+        await api.admin.create_subscription(request, ANYONE)
+        member = SimulatedMember(cluster, "billing", free, TOPIC)
+        async with subscribe(api, pb.OpenSession(**NAMED, window_records=10), ANYONE):
+            await asyncio.sleep(3)
+            await member.enter()
+            await member.commit(2)
+            assert await member.committed((free, 0)) == {(free, 0): 2}
+            with fails("INCONSISTENT_GROUP_PROTOCOL"):
+                await member.committed((TOPIC, 0))
+
+    scenario()
 
 
 @simulated(nodes=1)

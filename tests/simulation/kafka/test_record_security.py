@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from kafka.protocol.consumer import FetchRequest
 from kafka.protocol.producer import ProduceRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
@@ -56,6 +57,22 @@ def test_rights_and_ownership(tmp_path):
         await asyncio.sleep(1)
         await setup.revoke("reader", f"consume {FULL_NAME}")
         assert values_in((await asyncio.wait_for(waiting, 3))[0]) == denied
+
+    run_secured(scenario, tmp_path)
+
+
+def test_a_denied_topic_neither_fails_nor_hastens_the_fetch_of_another(tmp_path):
+    async def scenario(setup, user):
+        await setup.topic("default/secret")
+        client, kind = await user("alice", "produce", "consume"), FetchRequest.FetchTopic
+        await setup.grant("alice", "describe default/secret")
+        wanted = [kind.FetchPartition(partition=0, fetch_offset=0, partition_max_bytes=1_000)]
+        topics = [kind(topic=name, partitions=wanted) for name in ("secret", TOPIC)]
+        request = FetchRequest(topics=topics, max_wait_ms=60_000, min_bytes=1, max_bytes=1_000)
+        waiting = client.send(request, 12)
+        await produce(await user("bob", "produce"), batch_of(b"a"))
+        first, second = (values_in(one.partitions[0]) for one in (await waiting).responses)
+        assert (first, second) == ("TOPIC_AUTHORIZATION_FAILED", {0: b"a"})
 
     run_secured(scenario, tmp_path)
 
