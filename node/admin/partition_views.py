@@ -18,7 +18,7 @@ from node.read.offsets import out_of_range
 from node.records.batches import cut
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
-from node.replica.open_transactions import listed_transactions
+from node.replica.open_transactions import await_transactions, listed_transactions, removal_blocked
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
@@ -147,7 +147,11 @@ class PartitionViews:
         self, local: LocalReplica, request: pb.DeleteRecordsRequest
     ) -> pb.DeleteRecordsResponse:
         """`before` has this partition's."""
-        trim = Trim(local.store.stamp(), request.before[0].offset, is_purge=True)
+        store, end = local.store, request.before[0].offset
+        await local.group.read_index()  # A new leader may not have applied all records yet.
+        if not await await_transactions(store, lambda: store.machine.stable_offset < end):
+            raise removal_blocked(store.machine)
+        trim = Trim(store.stamp(), end, is_purge=True)
         trimmed = await propose(local, trim)
         assert isinstance(trimmed, Trimmed), f"{trimmed!r} to a Trim"
         response = pb.DeleteRecordsResponse(deleted_records=trimmed.records)

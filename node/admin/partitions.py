@@ -128,7 +128,8 @@ class AdminPartitions:
         self, request: pb.DeleteRecordsRequest, call: Call
     ) -> pb.DeleteRecordsResponse:
         """Nothing goes before it is known that all offsets are there. Raises RequestRefused;
-        OUTCOME_UNKNOWN when a partition did not answer: the same again deletes the rest."""
+        OUTCOME_UNKNOWN when a partition did not answer: the same again deletes the rest. A
+        partition with an open transaction below its offset refuses with OPERATION_CONFLICT."""
         deadline = Deadline.of(call)
         if not request.before:
             raise bad_request("before", "is required: records below these offsets are deleted")
@@ -150,8 +151,14 @@ class AdminPartitions:
             return await self._router.ask(group_id, self._views.delete, asked, deadline)
 
         response = pb.DeleteRecordsResponse()
-        for answer in await ask_all(list(request.before), ask):
+        answers = await ask_all(list(request.before), ask)
+        for at, answer in zip(request.before, answers, strict=True):
             if isinstance(answer, RequestRefused):
+                if answer.reason == "OPERATION_CONFLICT":
+                    text = (
+                        f"nothing was deleted in partition {at.partition}: {answer.error.message}"
+                    )
+                    raise RequestRefused("OPERATION_CONFLICT", text) from answer
                 text = f"some records may be deleted, others not: {answer}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from answer
             response.earliest.extend(answer.earliest)

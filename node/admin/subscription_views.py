@@ -18,7 +18,7 @@ from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.topics.model import Topic
 from node.partition import commands
 from node.replica.local import LocalReplica
-from node.replica.open_transactions import blocking_transaction
+from node.replica.open_transactions import await_purge_end, blocking_transaction
 from node.replica.progress import progress_of
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, of_reply
@@ -162,7 +162,7 @@ class SubscriptionViews:
 
     async def _purge(self, local: LocalReplica, request: pb.PurgeRequest) -> pb.PurgeResponse:
         await local.group.read_index()
-        end = local.store.machine.stable_offset
+        end = await await_purge_end(local.store)
         if request.keep_sessions and local.store.machine.queues.get(request.subscription):
             await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
             _, leader = self._find(local.group_id, request.subscription)

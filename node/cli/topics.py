@@ -222,7 +222,7 @@ def purge(
         if partition is None:
             return await admin.delete_records(name)
         if before is None:
-            ends = await admin.list_offsets(name, {partition: "latest"})
+            ends = await admin.list_offsets(name, {partition: "latest"}, include_uncommitted=True)
             return await admin.delete_records(name, {partition: ends[partition].offset})
         return await admin.delete_records(name, {partition: before})
 

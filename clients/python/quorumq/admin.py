@@ -144,15 +144,21 @@ class Admin(ServiceCalls):
     # ---------------------------------------------------------------------------- offsets, records
 
     async def list_offsets(
-        self, topic: str, queries: Mapping[int, Start], *, by_created: bool = False
+        self,
+        topic: str,
+        queries: Mapping[int, Start],
+        *,
+        by_created: bool = False,
+        include_uncommitted: bool = False,
     ) -> dict[int, pb.OffsetResult]:
         """Where each "earliest", "latest", offset or Time is, by partition. Raises the first
-        error."""
+        error. "latest" is the last stable offset, or with `include_uncommitted` the end."""
         return await offsets.list_offsets(
             self._connection,
             topic,
             queries,
             by_created=by_created,
+            include_uncommitted=include_uncommitted,
             timeout_s=self._timeout_s,
         )
 
@@ -181,12 +187,15 @@ class Admin(ServiceCalls):
         self, topic: str, before: Mapping[int, int] | None = None
     ) -> pb.DeleteRecordsResponse:
         """Delete the records below these offsets, by partition, for all readers and subscriptions.
-        None = all that is stored now. Raises OffsetOutOfRange; then nothing goes."""
+        None = all that is stored now. Raises OffsetOutOfRange; then nothing goes. A partition in
+        which an open transaction lies below the offset keeps its records, and the call fails."""
         if before is None:
             partitions = (
                 await self._connection.topic(topic, timeout_s=self._timeout_s)
             ).partition_count
-            ends = await self.list_offsets(topic, dict.fromkeys(range(partitions), "latest"))
+            ends = await self.list_offsets(
+                topic, dict.fromkeys(range(partitions), "latest"), include_uncommitted=True
+            )
             before = {partition: end.offset for partition, end in ends.items()}
         request = pb.DeleteRecordsRequest(topic=topic)
         for partition, offset in before.items():

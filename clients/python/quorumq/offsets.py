@@ -56,12 +56,17 @@ async def list_offsets(
     *,
     topic_id: str | None = None,
     by_created: bool,
+    include_uncommitted: bool = False,
     timeout_s: float,
 ) -> dict[int, admin_pb2.OffsetResult]:
     """The offsets of places, by partition."""
     by = messaging_pb2.TIME_BY_CREATED if by_created else messaging_pb2.TIME_BY_UNSPECIFIED
     queries = {
-        partition: admin_pb2.OffsetQuery(partition=partition, start=start_position(start))
+        partition: admin_pb2.OffsetQuery(
+            partition=partition,
+            start=start_position(start),
+            include_uncommitted=include_uncommitted,
+        )
         for partition, start in starts.items()
     }
 

@@ -103,15 +103,19 @@ class KafkaLogOffsets(KafkaModule):
         try:
             topic = checked_name(name, partition)
             if offset == LATEST:
-                offset, _ = await self._find(call, name, partition, LATEST, is_committed=True)
+                offset, _ = await self._find(call, name, partition, LATEST, is_committed=False)
             elif not 0 <= offset <= NUMBER_MAX:
                 raise RequestRefused("OFFSET_OUT_OF_RANGE", f"there is no offset {offset}")
             before = admin.PartitionOffset(partition=partition, offset=offset)
             request = admin.DeleteRecordsRequest(topic=topic, before=[before])
             response = await self._api.admin.delete_records(request, call.context)
-            first_offset = response.earliest[0].offset
+            if response.earliest[0].offset >= offset:
+                first_offset = response.earliest[0].offset
+            else:  # A dead letter is on its way. Kafka's tools take any success for a whole one.
+                code = call.fail(KafkaCode.POLICY_VIOLATION)
         except RequestRefused as refused:
-            code = call.fail(refused)
+            is_blocked = refused.reason == "OPERATION_CONFLICT"
+            code = call.fail(KafkaCode.POLICY_VIOLATION if is_blocked else refused)
         return _DeletedTopic.DeleteRecordsPartitionResult(
             partition_index=partition, low_watermark=first_offset, error_code=code
         )

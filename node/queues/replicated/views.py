@@ -18,7 +18,7 @@ from node.partition import commands
 from node.produce.overflow import records_in
 from node.queues.replicated.declarations import QueueDeclarations
 from node.replica.local import LocalReplica
-from node.replica.open_transactions import blocking_transaction
+from node.replica.open_transactions import await_purge_end, blocking_transaction, held_back_records
 from node.rpc.errors import RequestRefused
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
@@ -140,19 +140,21 @@ class QueueViews:
         return await self._count(local, request)
 
     async def _finish(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
-        """Counts a queue that is about to be deleted. Its delayed messages count as ready."""
+        """Counts a queue that is about to be deleted. Delayed and held-back messages are ready."""
         leader = await self._leader(local, request.subscription_id)
         await _route_dead_letters(leader)
         info = await self._count(local, request)
-        info.ready_messages = leader.queue.backlog_records(local.store.machine.stable_offset)
+        machine = local.store.machine
+        backlog = leader.queue.backlog_records(machine.stable_offset)
+        info.ready_messages = backlog + held_back_records(machine)
         return info
 
     async def _purge(
         self, local: LocalReplica, request: pb.PurgeQueueRequest
     ) -> pb.PurgeQueueResponse:
         await self._router.ensure_machine_version(local, features.DECLARED_QUEUES)
+        end = await await_purge_end(local.store)
         leader = await self._leader(local, request.name)
-        end = local.store.machine.stable_offset
         purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)
         spared_below = leader.queue.next_id
         reply = await propose(local, purge)

@@ -6,6 +6,7 @@ from kafka.protocol.admin import DeleteRecordsRequest
 from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest
 from kafka.record.memory_records import MemoryRecords
 
+from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.fetch import RESPONSE_BYTES_MAX
 from tests.fuzz.kafka import compressed_forms, kafka_batch, plain_records
 from tests.simulation.kafka.harness import simulate
@@ -37,7 +38,8 @@ async def delete_before(client, offset):
     kind = DeleteRecordsRequest.DeleteRecordsTopic
     wanted = [kind.DeleteRecordsPartition(partition_index=0, offset=offset)]
     request = DeleteRecordsRequest(topics=[kind(name=TOPIC, partitions=wanted)], timeout_ms=5_000)
-    return (await client.call(request, 2)).topics[0].partitions[0].low_watermark
+    (one,) = (await client.call(request, 2)).topics[0].partitions
+    return KafkaCode(one.error_code).name if one.error_code else one.low_watermark
 
 
 def test_every_node_serves_and_wakes_a_waiting_fetch():

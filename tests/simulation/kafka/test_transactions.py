@@ -8,10 +8,12 @@ from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 
 from cluster import features
+from node.protocols.kafka.batch_encoder import gap_marker
 from node.protocols.kafka.errors import KafkaCode
 from tests.simulation.groups.harness import SimulatedMember, coordinator_of, fails
 from tests.simulation.kafka.harness import KafkaCluster, simulate
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce, values_in
+from tests.simulation.kafka.test_fetch import delete_before
 from tests.simulation.kafka.test_record_security import run_secured
 from tests.simulation.kafka.transactions import (
     GROUP,
@@ -75,11 +77,24 @@ def test_records_and_offsets_take_effect_together(is_old):
         await succeed(*producer.sending(b"c"), *producer.staging(2), producer.end(commit=False))
         assert await settled_values(client, 2) == [[b"a", b"plain"], [b"b"]]
         assert await stable_offset(client) == 1
-        # An empty batch carries the consumer over the aborted record at the end.
+        # An abort marker carries the consumer over the aborted record at the end.
         (tail,) = await fetch(client, 2, isolation_level=1)
-        assert (values_in(tail), bool(tail.records)) == ({}, True)
+        assert bytes(tail.records) == gap_marker(3)
         await succeed(*producer.sending(b"d"), producer.end(commit=True))
         assert await settled_values(client) == [[b"a", b"plain", b"d"]]
+
+    run(scenario)
+
+
+def test_records_behind_an_open_transaction_are_not_reported_as_deleted():
+    async def scenario(cluster, client):
+        producer = await opened(cluster)
+        await succeed(*producer.sending(b"open"))
+        await produce(client, batch_of(b"a", b"b", b"c"))
+        for offset in (2, -1):
+            assert await delete_before(client, offset) == "POLICY_VIOLATION"
+        await succeed(producer.end(commit=True))
+        assert [await delete_before(client, offset) for offset in (2, -1)] == [2, 4]
 
     run(scenario)
 

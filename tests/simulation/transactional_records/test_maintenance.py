@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from node.rpc.errors import RequestRefused
-from quorumq import methods
+from quorumq import QuorumqError, methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
@@ -49,6 +49,9 @@ def test_retention_and_deletion_stop_at_an_open_transaction(config: dict[str, in
         await asyncio.sleep(5)
         assert writer.machine.first_offset in (1, 2)
         delete = admin.DeleteRecordsRequest(topic="t", before=[{"partition": 0, "offset": 5}])
+        with pytest.raises(QuorumqError, match="OPERATION_CONFLICT"):
+            await ask(writer.cluster, 1, methods.DELETE_RECORDS, delete)
+        delete.before[0].offset = 2
         deleted = await ask(writer.cluster, 1, methods.DELETE_RECORDS, delete)
         assert deleted.earliest[0].offset == 2
         assert len(await writer.read(include_uncommitted=True)) == 3
@@ -56,6 +59,31 @@ def test_retention_and_deletion_stop_at_an_open_transaction(config: dict[str, in
         await writer.cluster.until(lambda: writer.machine.first_offset >= 4, "a trim")
 
     play(scenario, nodes=1, **config)
+
+
+@pytest.mark.parametrize("how", ["topic", "subscription", "queue"])
+def test_a_purge_removes_the_records_behind_a_transaction_or_fails(how: str) -> None:
+    async def scenario(scene: backups.BackupScene) -> None:
+        client, writer = scene.client, Transactor(scene.cluster)
+        purge = {
+            "topic": lambda: client.admin.delete_records("t"),
+            "subscription": lambda: client.admin.purge("t", "queue"),
+            "queue": lambda: client.routing.purge_queue("t"),
+        }[how]
+        await client.routing.declare_queue("t")
+        ref = await writer.begin("open")
+        await writer.write("private")
+        with pytest.raises(QuorumqError, match="open transaction"):
+            await purge()
+        with pytest.raises(QuorumqError, match="empty"):
+            await client.routing.delete_queue("t", if_empty=True)
+        purging = asyncio.ensure_future(purge())
+        await asyncio.sleep(0.5)
+        await writer.end(ref, commit=True)
+        await purging
+        assert (await client.routing.get_queue("t")).ready_messages == 0
+
+    backups.play(scenario)
 
 
 def test_open_and_aborted_records_supersede_nothing() -> None:
