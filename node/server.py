@@ -43,6 +43,7 @@ from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node import huge_pages, startup
+from node.api.work import InputTurns
 from node.auth.options import SecurityOptions
 from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
@@ -161,6 +162,7 @@ class Node:
             DESCRIPTORS_PER_CONNECTION if self._tls or self._proxy else 1,
             taken=self._listeners.connections_max,
         )
+        self._turns = InputTurns(time.perf_counter)
         self._grpc_adapter = GrpcAdapter(self.counters, calls_max=config.calls_max)
         self._metrics: MetricsServer | None = None
         self._tasks = TaskGroup("node", on_failure=self._task_failed)
@@ -321,6 +323,7 @@ class Node:
             random_bytes=secrets.token_bytes,
             on_failure=self._task_failed,
             certificate_expires_at_ms=self._certificate_expires_at_ms,
+            turns=self._turns,
         )
 
     def _certificate_expires_at_ms(self) -> int | None:

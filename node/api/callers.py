@@ -11,7 +11,7 @@ from node.api.context import RequestContext
 from node.api.rules import AUTHENTICATED, AccessRule
 from node.api.ticket import Ticket
 from node.auth.logins import LoginStore
-from node.auth.permissions import Action
+from node.auth.permissions import ANONYMOUS, Action
 from node.auth.quotas import Traffic
 from node.auth.scram_exchange import ScramExchange
 from node.rpc.errors import RequestRefused
@@ -54,6 +54,11 @@ class CallerApi:
     async def challenge(self, exchange: ScramExchange) -> bytes:
         """Returns the answer to a client's first SCRAM message."""
         return await self._admission.challenge(exchange)
+
+    def user_of_key(self, key_id: str) -> str:
+        """Returns the user that an access key names, or the anonymous one. It proves nothing."""
+        key = self._admission.catalog.tokens.get(key_id) if self._admission.is_enabled else None
+        return ANONYMOUS.name if key is None else key.user
 
     def has_quota(self, context: RequestContext, traffic: Traffic) -> bool:
         return self._admission.quotas.limits(context.principal, traffic)

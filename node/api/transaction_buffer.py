@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from node.api.exchange_publishing import RoutedMessage
+from node.auth.permissions import ANONYMOUS, Principal
+from node.auth.shares import UserShares
 
 TRANSACTION_BYTES_MAX = 32 << 20
-SERVER_TRANSACTION_BYTES_MAX = 64 << 20
+SERVER_TRANSACTION_BYTES_MAX = 64 << 20  # for one user
 # Each message counts this much more for the objects that track it.
 OVERHEAD_BYTES = 512
 
@@ -21,11 +23,15 @@ class BufferFull(Exception):
         self.is_shared = is_shared
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class TransactionBudget:
-    """Counts the bytes of all open transactions of a server."""
+    """Counts the bytes of all open transactions of a server, and charges new ones to `user`."""
 
-    held_bytes: int = 0
+    shares: UserShares = field(default_factory=lambda: UserShares(SERVER_TRANSACTION_BYTES_MAX))
+    user: str = ANONYMOUS.name
+
+    def of(self, principal: Principal) -> TransactionBudget:
+        return TransactionBudget(self.shares, principal.name)
 
 
 class TransactionBuffer:
@@ -44,16 +50,16 @@ class TransactionBuffer:
         if self._held_bytes + size > TRANSACTION_BYTES_MAX:
             text = f"a transaction is limited to {TRANSACTION_BYTES_MAX} bytes"
             raise BufferFull(text, is_shared=False)
-        if self._budget.held_bytes + size > SERVER_TRANSACTION_BYTES_MAX:
+        if not self._budget.shares.fits(self._budget.user, size):
             text = f"a node's open transactions are limited to {SERVER_TRANSACTION_BYTES_MAX} bytes"
             raise BufferFull(text, is_shared=True)
         self._held_bytes += size
-        self._budget.held_bytes += size
+        self._budget.shares.add(self._budget.user, size)
         self.messages += messages
 
     def clear(self) -> list[RoutedMessage]:
         """Returns the messages, and gives their room back to the budget."""
         messages, self.messages = self.messages, []
-        self._budget.held_bytes -= self._held_bytes
+        self._budget.shares.add(self._budget.user, -self._held_bytes)
         self._held_bytes = 0
         return messages

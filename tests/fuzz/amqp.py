@@ -162,7 +162,7 @@ async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
     await parts.tasks.join()
     assert not failures
     assert "INTERNAL_ERROR" not in parts.counted.errors
-    assert (budget.receiving.total, budget.sending.total, shared.channels) == (0, 0, 0)
+    assert (budget.receiving.total, budget.sending.total, shared.channels.held) == (0, 0, {})
     return log.commands, parts.counted.errors
 
 

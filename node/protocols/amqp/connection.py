@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from typing import Any
 
 from node.api.connections import ConsumerState, TrafficCounts
 from node.api.context import RequestContext
+from node.auth.shares import UserShares
 from node.protocols.amqp import handshake, sasl
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.channel import AmqpChannel
@@ -54,7 +55,7 @@ class SharedByConnections:
 
     parts: AmqpParts
     modules: AmqpModules
-    channels: int = 0
+    channels: UserShares = field(default_factory=lambda: UserShares(NODE_CHANNELS_MAX))
 
 
 class _ConnectionPhase(Enum):
@@ -116,7 +117,7 @@ class AmqpConnection(ClientConnection):
     def remove_channel(self, channel: AmqpChannel) -> None:
         self._input.channels.pop(channel.number, None)
         if self._channels.pop(channel.number, None) is not None:
-            self._shared.channels -= 1
+            self._shared.channels.add(self.account, -1)
             if (side := channel.used_consuming) is not None:
                 self._delivered_by_closed += side.delivered_messages
 
@@ -230,9 +231,9 @@ class AmqpConnection(ClientConnection):
         if (count := len(self._channels)) >= self._channels_max:
             limit = f"the negotiated channel_max ({self._channels_max})"
             raise not_allowed(f"number of channels opened ({count}) has reached {limit}")
-        if self._shared.channels >= NODE_CHANNELS_MAX:
+        if not self._shared.channels.fits(self.account):
             raise not_allowed(f"the node has reached its limit of {NODE_CHANNELS_MAX} channels")
-        self._shared.channels += 1
+        self._shared.channels.add(self.account, 1)
         channel = self._channels[number] = self._input.channels[number] = AmqpChannel(self, number)
         channel.send_method(m.ChannelOpenOk())
 

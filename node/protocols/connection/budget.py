@@ -6,12 +6,13 @@ import asyncio
 import sys
 from typing import Protocol
 
+from node.auth.shares import UserShares
 from node.protocols.connection.request_pools import Requester, RequestPools
 from node.protocols.connection.reservations import BodyReservations
 from node.protocols.connection.transit_bytes import TransitBytes
 
-# Above the first bound, the server is congested: deliveries and fetches wait. Above the second,
-# the connection with the oldest large transfer is closed.
+# Above the first bound, a user is congested: its deliveries and fetches wait. Above the second,
+# which is for all users together, a connection is closed.
 SENDING_BYTES_HIGH, SENDING_BYTES_MAX = 48 << 20, 128 << 20
 
 
@@ -35,38 +36,47 @@ class MemoryBudget:
         self.sending = TransitBytes(SENDING_BYTES_MAX)
         self.requests = RequestPools()
         self.bodies = BodyReservations()
-        self.is_congested = False
         self.connections: dict[BudgetedConnection, None] = {}
         self._scarce_input_bytes = receiving_bytes_max // 4
         self._large_output_bytes = large_output_bytes
-        self._large_outputs = TransitBytes(sys.maxsize)  # `sending` enforces the bound.
+        self._unread = UserShares(SENDING_BYTES_HIGH)
+        self._large_outputs = TransitBytes(sys.maxsize, self._unread)  # `sending` has the bound.
+        self._congested: set[str] = set()  # These users have unread output, and must wait.
 
     @property
     def is_input_scarce(self) -> bool:
         return self.receiving.total > self._scarce_input_bytes
 
+    def is_congested(self, user: str) -> bool:
+        """Returns whether output for the user must wait, because too much is unread."""
+        return bool(self._congested) and not self._unread.fits(user)
+
     def hold_output(self, connection: BudgetedConnection, size: int) -> None:
         """Sets how many bytes wait for the client to read them."""
         self._large_outputs.hold(connection, size if size >= self._large_output_bytes else 0)
-        self.sending.hold(connection, size)  # This comes last, as it may evict the connection.
-        was_congested = self.is_congested
-        self.is_congested = self._large_outputs.total >= SENDING_BYTES_HIGH
-        if was_congested and not self.is_congested:
+        before, self._congested = self._congested, self._congested_users()
+        if before and not before <= self._congested:
             asyncio.get_running_loop().call_soon(self._resume_output)
+        self.sending.hold(connection, size)  # This comes last, as it may evict the connection.
 
     async def watch(self) -> None:
         while True:
             await asyncio.sleep(1.0)
-            if self.is_congested:
-                self._large_outputs.evict_stalled()
+            stalled = self._large_outputs.stalled()
+            for holder in [one for one in stalled if self.is_congested(one.account)]:
+                self._large_outputs.evict(holder)
             self.requests.check()
             self.bodies.check()
+
+    def _congested_users(self) -> set[str]:
+        if self._large_outputs.total < SENDING_BYTES_HIGH:
+            return set()
+        return {user for user in self._unread.held if not self._unread.fits(user)}
 
     def _resume_output(self) -> None:
         """Starts with the connections that did not get a turn the last time."""
         for connection in list(self.connections):
-            if self.is_congested:
-                break
-            if connection in self.connections:  # An earlier turn may have ended it.
+            # An earlier turn may have ended the connection.
+            if connection in self.connections and not self.is_congested(connection.account):
                 self.connections[connection] = self.connections.pop(connection)
                 connection.resume_output()

@@ -33,9 +33,8 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         self.server, self.budget = server, server.budget
         self.protocol = server.name
         self.since_ms = server.node.wall_ms()
-        self.login = Login(
-            server.node.api.callers, login_operation, lambda: self._origin, self.on_revoked
-        )
+        self._login_operation = login_operation
+        self.login = self.new_login()
         self.activity = self.login.context.client
         self.is_lost = False
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -47,9 +46,22 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         return self.login.user
 
     @property
+    def account(self) -> str:
+        return self.login.context.principal.name
+
+    @property
+    def is_congested(self) -> bool:
+        """Returns whether the connection's user has left too much output unread."""
+        return self.budget.is_congested(self.login.context.principal.name)
+
+    @property
     def is_writable(self) -> bool:
         """Deliveries must stop while this is false. `resume_output` is called afterwards."""
-        return self.output.has_room and not self.budget.is_congested
+        return self.output.has_room and not self.is_congested
+
+    def new_login(self) -> Login:
+        callers, slots = self.server.node.api.callers, self.server.slots
+        return Login(callers, self._login_operation, lambda: self._origin, self.on_revoked, slots)
 
     def traffic(self) -> TrafficCounts:
         done = self.activity
@@ -99,7 +111,9 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         self.transport = cast("asyncio.Transport", transport)
         host, port, *_ = transport.get_extra_info("peername") or ("", 0)
         self.peer = host, port
-        self.intake = Intake(self.transport, self, self.budget, self._parser)
+        self.intake = Intake(
+            self.transport, self, self.budget, self._parser, self.server.node.turns
+        )
         self.output = Output(self.transport, self, self.budget)
         self.server.connections[self] = self.budget.connections[self] = None
         self._registry_id = self.server.node.registry.add(self)
@@ -115,7 +129,7 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
 
     def data_received(self, data: bytes) -> None:
         self.intake.feed(data)
-        self.advance()
+        self.intake.advance()
 
     def pause_writing(self) -> None:
         self.output.pause()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
+from node.api.work import InputTurns
 from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
@@ -43,6 +44,7 @@ class Intake:
         connection: BudgetedConnection,
         budget: MemoryBudget,
         parser: Parser,
+        turns: InputTurns,
     ) -> None:
         self.received_bytes = 0
         self.is_reading = True
@@ -52,6 +54,7 @@ class Intake:
         self._connection = connection
         self._budget = budget
         self._parser = parser
+        self._turns = turns
         self._holders: dict[object, None] = {}
         self._backlog_bytes = self._partial_bytes = 0
         self._is_ending = self._is_scheduled = False
@@ -60,6 +63,20 @@ class Intake:
     @property
     def is_paused(self) -> bool:
         return bool(self._holders)
+
+    @property
+    def account(self) -> str:
+        return self._connection.account
+
+    def advance(self) -> None:
+        """Advances the connection now, or in its turn if others have kept the event loop busy."""
+        if self._turns.is_exhausted:
+            self._holders[_TURN] = None
+            self.is_stopped = self._is_scheduled = True
+            self._turns.defer(self._take_turn)
+            self.settle()
+        else:
+            self._turns.run(self._connection.advance)
 
     def feed(self, data: bytes) -> None:
         self.received_bytes += len(data)
@@ -153,4 +170,4 @@ class Intake:
         self._is_scheduled = False
         self._holders.pop(_TURN, None)
         self.is_stopped = self.is_discarding or bool(self._holders)
-        self._connection.advance()
+        self.advance()

@@ -13,6 +13,7 @@ from node.auth.credentials import BearerToken, Credentials, Origin, Password
 from node.auth.options import AuthMode
 from node.auth.permissions import ANONYMOUS
 from node.auth.scram_exchange import ScramExchange
+from node.auth.shares import Slots
 from node.auth.tokens import token_id_of
 from node.rpc.errors import RequestRefused
 
@@ -37,6 +38,7 @@ class Login:
         operation: str,
         origin: Callable[[], Origin],
         on_revoked: Callable[[str], None],
+        slots: Slots,
     ) -> None:
         self.context = RequestContext(origin=origin)
         self.user = ""
@@ -45,6 +47,7 @@ class Login:
         self._callers = callers
         self._operation = operation
         self._on_revoked = on_revoked
+        self._slots = slots
         self._scram: ScramExchange | None = None
         self._ticket = ExitStack()
         self._has_password = self._has_ended = False
@@ -72,7 +75,12 @@ class Login:
     async def complete(self, credentials: Credentials | None) -> None:
         """Logs in. Without credentials, the client is its certificate's user or is anonymous."""
         context = self._context_for(credentials)
-        ticket = self._ticket.enter_context(await self._callers.connect(self._operation, context))
+        with ExitStack() as held:
+            ticket = held.enter_context(await self._callers.connect(self._operation, context))
+            self._slots.check(context.principal)
+            self._slots.add(context.principal, 1)
+            held.callback(self._slots.add, context.principal, -1)
+            self._ticket.push(held.pop_all())
         ticket.on_revoked = lambda: self._on_revoked(
             ticket.revocation.error.message if ticket.revocation else ""
         )

@@ -34,6 +34,7 @@ class Exchange:
     overlaps: bool = False
     # Without this, the handler runs to its end even if the client has gone.
     cancels_on_close: bool = False
+    account: str = ""  # The user that is charged for it.
     task: asyncio.Task[None] | None = None  # This is None once the handler has ended.
     reply: list[Buffer] | None = None
     is_last: bool = False  # The connection closes after this reply.
@@ -79,7 +80,7 @@ class PipelinedConnection(ClientConnection):
             self._start_pause(traffic)
             if self._pause_timer is not None:
                 return False
-        if traffic is Traffic.CONSUME and self.budget.is_congested:
+        if traffic is Traffic.CONSUME and self.is_congested:
             return False
         return self.budget.requests.admits(self, traffic, size)
 
@@ -103,7 +104,8 @@ class PipelinedConnection(ClientConnection):
             self.server.listener.mark_busy(self.transport)
         self._exchanges.append(exchange)
         self._in_flight_bytes += exchange.size
-        self.budget.requests.count(self, exchange.traffic, exchange.size)
+        exchange.account = self.account
+        self.budget.requests.count(self, exchange.account, exchange.traffic, exchange.size)
 
     def advance(self) -> None:
         """Starts the requests that can start, and closes the connection if it is finished."""
@@ -158,7 +160,7 @@ class PipelinedConnection(ClientConnection):
     def _finish(self, exchange: Exchange, task: asyncio.Task[None]) -> None:
         exchange.task = None
         exchange.is_last |= task.cancelled()
-        self.budget.requests.count(self, exchange.traffic, -exchange.size)
+        self.budget.requests.count(self, exchange.account, exchange.traffic, -exchange.size)
         replies: list[Buffer] = []
         is_last = False
         while self._exchanges and self._exchanges[0].task is None:

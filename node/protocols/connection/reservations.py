@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from typing import Protocol
 
+from node.auth.shares import UserShares
 from node.protocols.connection.transit_bytes import TransitHolder
 
 # A body above this size is read only when its whole size has been reserved. It keeps that room
 # while it waits to be executed.
 LARGE_BODY_BYTES = 128 << 10
-RESERVED_BYTES_MAX = 64 << 20
+RESERVED_BYTES_MAX = 64 << 20  # for one user
 # While others wait for a reservation, a body must advance by LARGE_BODY_BYTES in this many seconds.
 STALLED_CHECKS = 5
-# If nobody gets a reservation for this many seconds, the largest holders are closed.
+# If a user gets no reservation for this many seconds, the largest holders in its way are closed.
 STARVED_CHECKS = 60
 
 
@@ -29,14 +30,16 @@ class BodyReader(TransitHolder, Protocol):
 
 
 class BodyReservations:
-    """Grants reservations in order of arrival."""
+    """Grants the reservations of each user in order of arrival. Users take turns."""
 
     def __init__(self) -> None:
-        self._reserved_bytes = 0
+        self._shares = UserShares(RESERVED_BYTES_MAX)
         self._reserved: dict[BodyReader, int] = {}
         self._kept: dict[BodyReader, int] = {}  # These bodies are complete.
-        self._starved_checks = 0
-        self._waiting: dict[BodyReader, int] = {}
+        # A reader is charged to one user while it holds or awaits room, even if it logs in anew.
+        self._users: dict[BodyReader, str] = {}
+        self._waiting: dict[str, dict[BodyReader, int]] = {}
+        self._starved_checks = Counter[str]()
         # These are the received bytes at the last advance, and the checks since then.
         self._progress: dict[BodyReader, tuple[int, int]] = {}
 
@@ -45,66 +48,88 @@ class BodyReservations:
 
         A reader that holds a reservation does not wait, because it could never release it.
         """
-        is_full = self._waiting or self._reserved_bytes + size > RESERVED_BYTES_MAX
+        user = self._users.setdefault(reader, reader.account)
+        is_full = user in self._waiting or not self._shares.fits(user, size)
         if is_full and reader not in self._reserved:
-            self._waiting[reader] = self._waiting.get(reader, 0) + size
+            queue = self._waiting.setdefault(user, {})
+            queue[reader] = queue.get(reader, 0) + size
             reader.pause(self)
         else:
-            self._grant(reader, size)
+            self._count(self._reserved, reader, size)
 
     def reserved_by(self, reader: BodyReader) -> int:
         return self._reserved.get(reader, 0)
 
     def release(self, reader: BodyReader, size: int) -> None:
         """Ends a reservation, or the wait for it."""
-        if self._waiting.pop(reader, 0):
-            reader.resume(self)
-        size = min(size, self._reserved.get(reader, 0))
-        self._reserved_bytes -= size
-        if left := self._reserved.get(reader, 0) - size:
-            self._reserved[reader] = left
-        else:
-            self._reserved.pop(reader, None)
+        if reader in self._waiting.get(self._users.get(reader, ""), ()):
+            self._end_wait(reader)
+        self._count(self._reserved, reader, -min(size, self.reserved_by(reader)))
+        if reader not in self._reserved:
             self._progress.pop(reader, None)
         self._admit_waiters()
 
     def keep(self, reader: BodyReader, size: int) -> None:
         """Counts a large command that waits to be executed. A negative size releases it."""
-        self._reserved_bytes += size
-        if kept := self._kept.pop(reader, 0) + size:
-            self._kept[reader] = kept
+        self._count(self._kept, reader, size)
         self._admit_waiters()
 
     def check(self) -> None:
         """Evicts the clients that delay others. It must be called once per second."""
-        for reader in list(self._reserved) if self._waiting else ():
-            self._check_progress(reader)
-        self._starved_checks = self._starved_checks + 1 if self._waiting else 0
-        if self._starved_checks >= STARVED_CHECKS:
-            self._evict_largest()
+        for reader in list(self._reserved):
+            if any(self._delays(reader, user) for user in self._waiting):
+                self._check_progress(reader)
+        self._starved_checks.update(list(self._waiting))
+        for user, checks in list(self._starved_checks.items()):
+            if checks >= STARVED_CHECKS and user in self._waiting:
+                self._evict_largest(user)
+
+    def _count(self, held: dict[BodyReader, int], reader: BodyReader, size: int) -> None:
+        user = self._users.setdefault(reader, reader.account)
+        self._shares.add(user, size)
+        if total := held.pop(reader, 0) + size:
+            held[reader] = total
+        if not any(
+            reader in one for one in (self._reserved, self._kept, self._waiting.get(user, ()))
+        ):
+            del self._users[reader]
+
+    def _first(self, user: str) -> tuple[BodyReader, int]:
+        return next(iter(self._waiting[user].items()))
+
+    def _delays(self, holder: BodyReader, user: str) -> bool:
+        owner = self._users.get(holder)
+        return owner is not None and self._shares.delays(owner, user, self._first(user)[1])
+
+    def _end_wait(self, reader: BodyReader) -> None:
+        user = self._users[reader]
+        queue = self._waiting.pop(user)
+        del queue[reader]
+        if queue:
+            self._waiting[user] = queue
+        else:
+            del self._starved_checks[user]
+        reader.resume(self)
 
     def _admit_waiters(self) -> None:
-        while self._waiting:
-            waiter, wanted = next(iter(self._waiting.items()))
-            if self._reserved_bytes + wanted > RESERVED_BYTES_MAX:
-                break
-            del self._waiting[waiter]
-            self._starved_checks = 0
-            self._grant(waiter, wanted)
-            waiter.resume(self)
+        while user := next((one for one in self._waiting if self._has_room(one)), ""):
+            waiter, wanted = self._first(user)
+            del self._starved_checks[user]
+            self._end_wait(waiter)
+            self._count(self._reserved, waiter, wanted)
 
-    def _evict_largest(self) -> None:
+    def _has_room(self, user: str) -> bool:
+        return self._shares.fits(user, self._first(user)[1])
+
+    def _evict_largest(self, user: str) -> None:
         held = Counter(self._reserved) + Counter(self._kept)
-        missing = self._reserved_bytes + next(iter(self._waiting.values())) - RESERVED_BYTES_MAX
-        for reader, size in held.most_common():
+        wanted = self._first(user)[1]
+        missing = self._shares.lacks(user, wanted)
+        for reader, size in [one for one in held.most_common() if self._delays(one[0], user)]:
             if missing <= 0:
                 break
             missing -= size
             reader.abort("its messages have waited too long, and others need the memory")
-
-    def _grant(self, reader: BodyReader, size: int) -> None:
-        self._reserved_bytes += size
-        self._reserved[reader] = self._reserved.get(reader, 0) + size
 
     def _check_progress(self, reader: BodyReader) -> None:
         received = reader.received_bytes

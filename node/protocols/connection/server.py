@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
 from cluster.tasks import FailureReader, TaskGroup
 from node.api.broker import BrokerApi
+from node.api.work import InputTurns
+from node.auth.shares import Slots
 from node.config import NodeConfig
 from node.observability.counters import NodeCounters, ProtocolCounters
 from node.protocols.connection.budget import MemoryBudget
@@ -35,6 +37,7 @@ class ServerParts:
     random_bytes: Callable[[int], bytes]
     on_failure: FailureReader
     certificate_expires_at_ms: Callable[[], int | None] = lambda: None  # None without TLS
+    turns: InputTurns = field(default_factory=InputTurns)
 
 
 class ServedConnection(Protocol):
@@ -59,6 +62,7 @@ class ProtocolServer:
         self.name = name
         self.node = node
         self.budget = budget
+        self.slots = Slots("connections_max", port.connections_max)
         self.counted = node.counters.protocols[name] = ProtocolCounters()
         # These are cancelled when the server closes. An exception in one stops the node.
         self.tasks = TaskGroup(name, on_failure=node.on_failure)

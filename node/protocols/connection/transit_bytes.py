@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Protocol
+
+from node.auth.shares import UserShares
 
 STALLED_S = 5.0
 
@@ -11,36 +14,54 @@ STALLED_S = 5.0
 class TransitHolder(Protocol):
     """Describes a connection that can be evicted."""
 
+    @property
+    def account(self) -> str:
+        """Returns the user whose share of the budget the connection uses."""
+
     def abort(self, why: str) -> None:
         """Closes the connection, and releases what it holds."""
 
 
 class TransitBytes:
-    """Counts bytes that wait for clients. At its limit, it aborts the oldest large transfer."""
+    """Counts bytes that wait for clients.
 
-    def __init__(self, bytes_max: int) -> None:
+    At its limit, it aborts the oldest large transfer of the user that holds the most.
+    """
+
+    def __init__(self, bytes_max: int, shares: UserShares | None = None) -> None:
         self.total = 0
+        self.shares = shares or UserShares(bytes_max)
         self._bytes_max = bytes_max
-        self._held: dict[TransitHolder, tuple[int, float]] = {}  # bytes and start, oldest first
+        # These are the bytes, the start and the user of each transfer. The oldest is first.
+        self._held: dict[TransitHolder, tuple[int, float, str]] = {}
 
     def hold(self, holder: TransitHolder, size: int) -> None:
         """Sets how much a connection holds. A transfer ends when that is 0."""
+        if (known := self._held.get(holder)) is not None:
+            before, since, user = known
+            self.total -= before
+            self.shares.add(user, -before)
+            if not size:
+                del self._held[holder]
         if not size:
-            self.total -= self._held.pop(holder, (0, 0.0))[0]
             return
-        before, since = self._held.get(holder) or (0, asyncio.get_running_loop().time())
-        self._held[holder] = size, since
-        self.total += size - before
+        user = holder.account
+        self._held[holder] = size, since if known else asyncio.get_running_loop().time(), user
+        self.total += size
+        self.shares.add(user, size)
         while self.total > self._bytes_max:
-            # A small request that only waits for its turn is often older, but frees nothing.
-            average = self.total // len(self._held)
-            self._evict(next(one for one, (held, _) in self._held.items() if held >= average))
+            self.evict(self._oldest_large())
 
-    def evict_stalled(self) -> None:
+    def stalled(self) -> list[TransitHolder]:
         limit = asyncio.get_running_loop().time() - STALLED_S
-        for holder in [holder for holder, (_, since) in self._held.items() if since <= limit]:
-            self._evict(holder)
+        return [holder for holder, (_, since, _) in self._held.items() if since <= limit]
 
-    def _evict(self, holder: TransitHolder) -> None:
+    def _oldest_large(self) -> TransitHolder:
+        ((heaviest, total),) = Counter(self.shares.held).most_common(1)
+        sizes = {one: size for one, (size, _, user) in self._held.items() if user == heaviest}
+        # A small request that only waits for its turn is often older, but frees nothing.
+        return next(one for one, size in sizes.items() if size >= total // len(sizes))
+
+    def evict(self, holder: TransitHolder) -> None:
         self.hold(holder, 0)
         holder.abort("its transfer is the slowest, and other connections need the memory")

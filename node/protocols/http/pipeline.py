@@ -121,6 +121,7 @@ class RequestPipeline:
             with self._server.listener.busy(transport):
                 if not endpoint.is_public:
                     await self._sessions.authenticate(endpoint.operation, exchange)
+            exchange.transfer.charge_to(exchange.context.principal.name)
             if request.method in ("POST", "PUT"):
                 body = await receive_body(request, endpoint.body_bytes_max, exchange.transfer)
                 self._server.check_node(cluster_id)

@@ -89,7 +89,6 @@ class HttpServer:
             node.counters.throttled_requests += 1
             text = f"the limit of {node.config.calls_max} concurrent calls is reached"
             raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
-        self.budget.check(0)
 
     async def start(self, endpoint: str) -> None:
         """Raises OSError if it cannot listen on `endpoint`."""

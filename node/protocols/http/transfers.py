@@ -6,58 +6,71 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from node.auth.permissions import ANONYMOUS
+from node.auth.shares import UserShares
 from node.rpc.errors import RequestRefused
 
-BUFFERED_BYTES_MAX = 64 << 20
+BUFFERED_BYTES_MAX = 64 << 20  # for one user
 # The number of connections already bounds the sum of smaller bodies.
 _UNCOUNTED_BYTES_MAX = 16 << 10
 _STALLED_S = 5.0
 
 
 class TransferBudget:
-    """Counts the bytes that requests hold."""
+    """Counts the bytes that the requests of each user hold."""
 
     def __init__(self, bytes_max: int = BUFFERED_BYTES_MAX) -> None:
-        self.held_bytes = 0
-        self._bytes_max = bytes_max
+        self.shares = UserShares(bytes_max)
         # These wait for their clients, since the given times. The oldest is first.
         self.waiting: dict[BodyTransfer, float] = {}
 
-    def check(self, wanted: int) -> None:
+    def check(self, user: str, wanted: int) -> None:
         """Raises RequestRefused unless there is room, after disconnecting stalled clients."""
+        if self.shares.fits(user, wanted):
+            return
         stalled_before = asyncio.get_running_loop().time() - _STALLED_S
-        while self.held_bytes + wanted > self._bytes_max:
-            oldest = next(iter(self.waiting), None)
-            if oldest is None or self.waiting[oldest] > stalled_before:
-                raise RequestRefused(
-                    "THROTTLED",
-                    "this node holds as many bytes of HTTP requests and responses as it may",
-                    retry_after_ms=1_000,
-                    limit=("http_buffered_bytes_max", self._bytes_max),
-                )
-            del self.waiting[oldest]
-            oldest.abort()
+        for transfer, since in list(self.waiting.items()):
+            if since <= stalled_before and self.shares.delays(transfer.user, user, wanted):
+                del self.waiting[transfer]
+                transfer.abort()
+        if not self.shares.fits(user, wanted):
+            raise RequestRefused(
+                "THROTTLED",
+                "this node holds as many bytes of HTTP requests and responses as it may",
+                retry_after_ms=1_000,
+                limit=("http_buffered_bytes_max", self.shares.user_max),
+            )
 
 
 class BodyTransfer:
     """Holds one request's share of the budget."""
 
     def __init__(self, budget: TransferBudget, transport: asyncio.Transport) -> None:
+        self.user = ANONYMOUS.name
         self._budget = budget
         self._transport = transport
         self._held_bytes = 0
 
+    def charge_to(self, user: str) -> None:
+        """Moves the request to a user. Raises RequestRefused if that user is beyond its share."""
+        if user != self.user:
+            self._budget.shares.add(self.user, -self._held_bytes)
+            self._budget.shares.add(user, self._held_bytes)
+            self.user = user
+        self._budget.check(user, 0)
+
     def reserve(self, size: int) -> None:
         """Changes the share to `size` bytes. Raises RequestRefused if there is no room."""
         if size > _UNCOUNTED_BYTES_MAX:
-            self._budget.check(size - self._held_bytes)
+            self._budget.check(self.user, size - self._held_bytes)
         self.hold(size)
 
     def hold(self, size: int) -> bool:
         """Changes the share to `size` bytes that exist already, and returns whether they count."""
         counted = size if size > _UNCOUNTED_BYTES_MAX else 0
-        self._budget.held_bytes += counted - self._held_bytes
-        self._held_bytes = counted
+        if counted != self._held_bytes:
+            self._budget.shares.add(self.user, counted - self._held_bytes)
+            self._held_bytes = counted
         return counted > 0
 
     def abort(self) -> None:

@@ -131,8 +131,7 @@ class RedisConnection(ClientConnection):
         self.set_deadline(LOGIN_S_MAX, self._check_login)
 
     def _new_login(self) -> Login:
-        callers = self.server.node.api.callers
-        login = Login(callers, _LOGIN_OPERATION, self.login.context.origin, self.on_revoked)
+        login = self.new_login()
         login.context.client = self.activity
         return login
 
@@ -176,7 +175,7 @@ class RedisConnection(ClientConnection):
             return True
         return (
             self.output.is_paused
-            and not self.budget.is_congested
+            and not self.is_congested
             and self.transport.get_write_buffer_size() < UNREAD_BYTES_MAX
         )
 
@@ -288,7 +287,7 @@ class RedisConnection(ClientConnection):
             or not self._running_ids.isdisjoint(ids)
         ):
             return False
-        if self.budget.is_congested and not self.is_lost and command.name in transactions.READS:
+        if self.is_congested and not self.is_lost and command.name in transactions.READS:
             return False
         if self.is_lost and command.is_blocking:
             return True  # Nobody would receive the entries.

@@ -35,6 +35,9 @@ class Client(Protocol):
     peer: tuple[str, int]
     since_ms: int
 
+    @property
+    def is_congested(self) -> bool: ...
+
     async def log_in(self, credentials: Credentials | None) -> None:
         """Replaces the identity, or raises RequestRefused and keeps it."""
 
@@ -103,17 +106,21 @@ class ClientSession:
         except Exception as failure:
             return as_reply(failure)
         finally:
-            if self._reads_much:
-                self._reads_much = False
-                self.shared.large_reads.release()
+            self._end_large_read()
+
+    def _end_large_read(self) -> None:
+        if self._reads_much:
+            self._reads_much = False
+            self.shared.large_reads.release()
 
     async def await_room(self) -> None:
         """Lets few commands at a time collect a large reply, and none while much is unread."""
-        if not self._reads_much:
+        while not self._reads_much:
             await self.shared.large_reads.acquire()
             self._reads_much = True
             await asyncio.sleep(0)  # The reply of the previous holder is not counted yet.
-            while self.client.server.budget.is_congested:
+            if self.client.is_congested:
+                self._end_large_read()  # Other users may still have room.
                 self.output_resumed.clear()
                 await self.output_resumed.wait()
 

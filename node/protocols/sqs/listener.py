@@ -37,6 +37,7 @@ from node.protocols.sqs.protocol import OPERATIONS, SqsProtocol
 from node.rpc.errors import RequestRefused, refused_of
 
 HEADER_BYTES_MAX = 8 << 10
+_KEY_ID = re.compile(rf"{signature.ALGORITHM} +Credential=(\w+)/")
 _AUTHORITY = re.compile(r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9_.-]{1,253})(?::[0-9]{1,5})?")
 
 
@@ -121,9 +122,13 @@ class SqsServer(HttpServer):
         self._counters.calls_now += 1
         try:
             self.check_node()
+            # A signature covers the body, so until then the request only claims to have a user.
+            if claim := _KEY_ID.match(request.headers.get("Authorization", "")):
+                transfer.charge_to(self._callers.user_of_key(claim[1]))
             body = await receive_body(request, REQUEST_BYTES_MAX, transfer)
             with self.listener.busy(transport):
                 context = await self._caller(request, transport, body)
+                transfer.charge_to(context.principal.name)
                 return await self._protocol.handle(self._parts(request, transport, body), context)
         except ConnectionError:
             raise

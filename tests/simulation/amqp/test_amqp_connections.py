@@ -22,8 +22,8 @@ def header(size, class_id=60):
 async def is_released(cluster):
     server = cluster.nodes[1].amqp
     await cluster.until(lambda: not server.connections, "the end of all connections")
-    held = server.budget.receiving.total, server.budget.sending.total, server.shared.channels
-    return held == (0, 0, 0) and not server.node.registry.snapshot()
+    held = server.budget.receiving.total, server.budget.sending.total, server.shared.channels.held
+    return held == (0, 0, {}) and not server.node.registry.snapshot()
 
 
 def test_the_handshake_refuses_what_rabbitmq_refuses():

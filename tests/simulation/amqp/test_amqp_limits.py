@@ -128,7 +128,7 @@ def test_large_deliveries_wait_for_memory_and_only_stalled_readers_are_closed(mo
             channel.client.stop_reading()
         channels[-1].publish("", bytes(MIB), exchange="amq.fanout")
         await asyncio.sleep(1)
-        assert cluster.nodes[1].amqp.budget.is_congested
+        assert cluster.nodes[1].amqp.budget.is_congested("anonymous")
         for channel in channels[2:]:
             assert len((await channel.take())[0].body) == MIB
         assert [one.client.gone.is_set() for one in channels] == [True] * 2 + [False] * 6

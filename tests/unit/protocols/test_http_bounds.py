@@ -29,10 +29,10 @@ async def test_stalled_clients_give_up_their_room(monkeypatch):
             late.reserve(50_000)
         monkeypatch.setattr(transfers, "_STALLED_S", 0)
         late.reserve(50_000)
-    assert (aborted, budget.held_bytes) == (["stalled"], 90_000)
+    assert (aborted, budget.shares.held) == (["stalled"], {"anonymous": 90_000})
     for transfer in (stalled, working, late, small):
         transfer.hold(0)
-    assert (budget.held_bytes, budget.waiting) == (0, {})
+    assert (budget.shares.held, budget.waiting) == ({}, {})
 
 
 async def test_logins_are_bounded_and_expire(monkeypatch):

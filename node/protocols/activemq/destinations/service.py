@@ -45,4 +45,4 @@ class Destinations:
         namespace = context.namespace
         watch = self._watches.setdefault(namespace, TemporaryWatch(api.destinations, namespace))
         parts = ClientParts(api, self._tasks, connection_id, namespace, new_context, owner)
-        return Client(parts, self._targets, self._budget, watch)
+        return Client(parts, self._targets, self._budget.of(context.principal), watch)
