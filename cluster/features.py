@@ -76,3 +76,6 @@ KEPT_BACKLOG: Final = 14  # The time limit of a topic can spare the backlog of i
 SCHEDULES: Final = 14  # The catalog holds schedules of recurring delivery.
 
 PENDING_SCHEDULES: Final = 15  # A schedule can wait for the transaction that creates it.
+
+INTERRUPTED_DELIVERIES: Final = 16  # The releases of a stopping node are no failed attempts.
+ACTIVEMQ_CRON: Final = 16  # A cron expression can combine its day fields as ActiveMQ does.

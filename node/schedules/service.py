@@ -16,6 +16,7 @@ from node.metadata.topics.names import escape
 from node.queues.replicated.directory import QueueDirectory
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request
+from node.schedules.cron import ACTIVEMQ_PREFIX
 from node.schedules.directory import Schedule, ScheduleDirectory
 from node.schedules.occurrences import check_accepted, stored_record
 from node.schedules.pending import outcome_of
@@ -72,6 +73,8 @@ class ScheduleService:
         """Returns the schedule, and whether it existed. The request has its namespace and a full
         topic name. `check` sees the topic that stores the occurrences, and may refuse it. With
         `awaited_session`, a new schedule is pending."""
+        if self._router.catalog.counters.machine_version < features.ACTIVEMQ_CRON:
+            request.timing.cron = request.timing.cron.removeprefix(ACTIVEMQ_PREFIX)
         stored = self._new(request, creator, awaited_session)
         key = schedule_key(request.namespace, stored.schedule_id)
         found: list[Schedule] = []

@@ -16,8 +16,8 @@ CATCH_UP_MS = 86_400_000
 SERIES_MAX = 100
 # As in cron, time that goes back further than this was wrong, and nothing waits for it to return.
 CORRECTION_MS = 3 * 3_600_000
-# This bounds the time that one call of `plan` takes.
-_SKIPS_PER_CALL = 200
+# These bound the time that one call of `plan` or `count_due` takes.
+_SKIPS_PER_CALL, _SEARCHES_PER_CALL = 200, 50
 
 
 def first_progress(timing: ScheduleTiming, now_ms: int) -> ScheduleProgress:
@@ -62,6 +62,7 @@ class Timeline:
         self._timing = timing
         self.progress = ScheduleProgress()
         self.progress.CopyFrom(progress)
+        self._searches = 0  # for matches of the cron expression
 
     def take(self) -> tuple[int, int]:
         """Counts the next occurrence as published, and returns its number and its time."""
@@ -75,6 +76,8 @@ class Timeline:
         while count < count_max and 0 < next_at_ms(ahead.progress) <= now_ms:
             ahead._pass()
             count += 1
+            if ahead._searches >= _SEARCHES_PER_CALL:
+                break
         return count
 
     def plan(self, now_ms: int) -> None:
@@ -94,12 +97,17 @@ class Timeline:
     def has_missed(self, now_ms: int) -> bool:
         """Returns whether the next occurrence is to be skipped. The latest due one never is."""
         is_late = 0 < next_at_ms(self.progress) < self._horizon_ms(now_ms)
-        return is_late and self.count_due(now_ms, 2) == 2
+        if not is_late:
+            return False
+        ahead = Timeline(self._timing, self.progress)
+        ahead._pass()
+        return 0 < next_at_ms(ahead.progress) <= now_ms
 
     def _skip_missed(self, now_ms: int) -> None:
         """Skips missed occurrences. After very many cron matches, some remain for the next call."""
+        searches_max = self._searches + _SEARCHES_PER_CALL
         for _ in range(_SKIPS_PER_CALL):
-            if not self.has_missed(now_ms):
+            if self._searches >= searches_max or not self.has_missed(now_ms):
                 return
             self._pass()
             self.progress.skipped_count += 1
@@ -146,5 +154,6 @@ class Timeline:
             self._plan_series(after_ms=at_ms - timing.delay_ms)
 
     def _plan_series(self, after_ms: int) -> None:
+        self._searches += 1
         match_ms = next_match_ms(self._timing.cron, self._timing.time_zone, after_ms)
         self.progress.next_series_at_ms = match_ms and match_ms + self._timing.delay_ms

@@ -6,6 +6,7 @@ import pytest
 
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
+from node.schedules.directory import ScheduleDirectory
 from tests.simulation.destinations.harness import fails, simulate, simulated
 
 MANAGEMENT = "topic://ActiveMQ.Scheduler.Management"
@@ -49,6 +50,20 @@ async def test_each_occurrence_is_a_message_of_its_own(cluster):
         await jms.send("q", "x", properties={"AMQ_SCHEDULED_DELAY": "soon"})
     with fails(Problem.INVALID_MESSAGE):
         await jms.send("q", "x", properties={"AMQ_SCHEDULED_CRON": "often"})
+
+
+@simulated()
+async def test_only_a_cron_expression_with_both_day_fields_is_marked_as_activemqs(cluster):
+    jms = cluster.jms()
+    for cron in ("0 9 1-7 * 1", "0 9 ? * 1", "0 9 1-7 * *", "0 9 L * 1"):
+        await jms.send("q", "x", properties={"AMQ_SCHEDULED_CRON": cron})
+    stored = ScheduleDirectory(cluster.brokers()[0].catalog).all().values()
+    assert [one.stored.timing.cron for one in stored] == [
+        "activemq:0 9 1-7 * 1",
+        "0 9 ? * 1",
+        "0 9 1-7 * *",
+        "0 9 L * 1",
+    ]
 
 
 @simulated()

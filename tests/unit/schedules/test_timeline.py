@@ -84,6 +84,7 @@ def test_the_next_match(expression, zone, after, expected):
         ({"cron": "60 * * * *"}, "bad minute"),
         ({"cron": "0," * 300 + "0 * * * *"}, "500 bytes"),
         ({"cron": "0 0 */31 2 1#5"}, "never matches"),
+        ({"cron": "activemq:0 0 L * 1"}, "takes no time zone, L or #"),
         ({"time_zone": "UTC"}, "only to a cron"),
         ({"cron": "* * * * *", "time_zone": "Europe"}, "not an IANA"),
         ({"cron": "* * * * *", "time_zone": "../UTC"}, "not an IANA"),
@@ -92,6 +93,30 @@ def test_the_next_match(expression, zone, after, expected):
 def test_a_bad_timing_is_refused(fields, message):
     with pytest.raises(RequestRefused, match=f"^BAD_REQUEST: .*{message}"):
         timeline(**fields)
+
+
+@pytest.mark.parametrize(
+    ("expression", "days"),
+    [
+        ("0 9 1-31 * 3", "01-06 01-13 01-20 01-27 02-03"),
+        ("0 9 1-7 * 1", "01-04 02-01 03-01 04-01 04-05"),
+        ("0 9 13 * 5", "01-15 02-13 03-13 04-13 05-13"),
+        ("0 9 1,15 * 1-5", "01-01 01-15 02-01 02-15 03-01"),
+    ],
+)
+def test_both_day_fields_give_the_days_of_activemq_6(expression, days):
+    at_ms = ms("2027-01-01T00:00Z")
+    for day in days.split():
+        at_ms = next_match_ms(f"activemq:{expression}", "", at_ms)
+        assert at_ms == ms(f"2027-{day}T09:00Z")
+
+
+def test_catching_up_takes_a_bounded_number_of_searches_per_call():
+    line = timeline(cron="0,59 * * * *", catch_up_ms=0)
+    now_ms = next_at_ms(line.progress) + 365 * DAY
+    line.plan(now_ms)
+    assert 0 < line.progress.skipped_count <= 50
+    assert line.count_due(now_ms, 500) == 50
 
 
 def test_random_expressions_are_refused_or_match_later():

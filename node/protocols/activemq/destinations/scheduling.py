@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from node.api.records import TTL_MS_MAX
+from node.api.records import ACTIVEMQ_PREFIX, TTL_MS_MAX
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.records import (
@@ -23,6 +23,8 @@ from quorumq.v1.schedules_pb2 import CreateScheduleRequest, ScheduleTiming
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 _STEP = re.compile(r"(?:\*|([0-9]{1,2})-([0-9]{1,2}))/([1-9][0-9]?)")
+# Both are restricted, and without the extensions L and #.
+_BOTH_DAY_FIELDS = re.compile(r"\S+ \S+ (?![*?] )[^ Ll]+ \S+ (?![*?]$)[^ Ll#]+")
 _CRON_RANGES = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 6))
 
 
@@ -83,6 +85,8 @@ def _timing(message: Message) -> ScheduleTiming:
     delay_ms, period_ms = (max(0, integer_property(message, name) or 0) for name in (DELAY, PERIOD))
     repeat = integer_property(message, REPEAT) or 0
     cron = _standard_cron(str(message.properties.get(CRON) or ""))
+    if _BOTH_DAY_FIELDS.fullmatch(cron):
+        cron = ACTIVEMQ_PREFIX + cron
     if cron and not repeat:
         return ScheduleTiming(cron=cron)
     return ScheduleTiming(
@@ -98,7 +102,7 @@ def _standard_cron(text: str) -> str:
     """For ActiveMQ, `/n` selects the multiples of n. In a crontab it counts from the first."""
     if not text.isascii():
         raise DestinationError(Problem.INVALID_MESSAGE, f"{CRON} must be ASCII")
-    fields = text.split()
+    fields = text.split(maxsplit=len(_CRON_RANGES))
     for place, (field, (least, most)) in enumerate(zip(fields, _CRON_RANGES, strict=False)):
         if match := _STEP.fullmatch(field):
             first, last, step = int(match[1] or least), int(match[2] or most), int(match[3])
