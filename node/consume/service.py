@@ -188,6 +188,7 @@ class ConsumeService:
                 pool=pool,
                 heartbeats=self._heartbeats,
                 open_link=self._open_link,
+                draining=self._draining,
                 presence=presence,
             )
 

@@ -25,6 +25,7 @@ _TURN_FIELDS_SINCE = {
     "had_consumer": features.DECLARED_QUEUES,
     "purged_below": features.DECLARED_QUEUES,
     "reclaimed": features.RECLAIM,
+    "interrupted": features.INTERRUPTED_DELIVERIES,
 }
 ALL_TURN_FIELDS_SINCE = max(_TURN_FIELDS_SINCE.values())
 _EMPTY_TURN = QueueTurn(0)

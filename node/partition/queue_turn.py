@@ -167,6 +167,10 @@ class QueueTurn:
 
     From machine version 10 on, `reclaimed` marks entries of `extended` that take back one expired
     record: entry number, and the waiting row that has the record, or 0 if it became a dead letter.
+
+    From machine version 16 on, `interrupted` numbers the entries of `returned` that a stopping node
+    has released. They are no failed attempts. Only a first delivery is counted, so that the next
+    consumer still learns that another may have seen the record.
     """
 
     queue: int
@@ -201,3 +205,4 @@ class QueueTurn:
     had_consumer: bool = False
     purged_below: int = 0
     reclaimed: tuple[int, ...] = ()
+    interrupted: tuple[int, ...] = ()

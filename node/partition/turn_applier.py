@@ -124,6 +124,7 @@ class TurnApplier:
     def _return_all(self) -> bytearray:
         turn, requeuer, outcomes = self._turn, self._requeuer, bytearray()
         undelivered, reasons = set(turn.undelivered), dict(turn.reasons)
+        interrupted = set(turn.interrupted)
         returned = zip(*[iter(turn.returned)] * 5, strict=True)
         for entry, (lease_id, first, count, has_failed, due_at_ms) in enumerate(returned):
             outcome, lease, bits = self._take(lease_id, first, count)
@@ -132,9 +133,11 @@ class TurnApplier:
                 continue
             if entry in undelivered and lease_id < turn.purged_below:
                 self._queue.settled.add(lease.base_offset, bits)
-            elif entry in undelivered:
+            elif entry in undelivered or (
+                entry in interrupted and lease.history.delivery_count > 1
+            ):
                 requeuer.requeue(replace(lease, history=lease.history.undelivered()), bits)
-            elif has_failed or turn.counts_every_delivery:
+            elif has_failed or (turn.counts_every_delivery and entry not in interrupted):
                 if lease.history.was_lost:  # The consumer has processed these records and survived.
                     cleared = replace(lease.history, was_lost=False, is_suspect=False)
                     lease = replace(lease, history=cleared)

@@ -65,6 +65,7 @@ class SettlementBatch:
     extended: list[int] = field(default_factory=list)
     extended_ranges: list[int] = field(default_factory=list)
     undelivered: list[int] = field(default_factory=list)
+    interrupted: list[int] = field(default_factory=list)
     reclaims: list[int] = field(default_factory=list)  # entries of `extended` that ask to reclaim
     reclaimed: Sequence[Reclaim] = ()  # those of them whose record has expired
     late_acks: dict[int, int] | None = None  # acknowledged bits by waiting row
@@ -88,6 +89,9 @@ class SettlementBatch:
             self.returned += request.returned
             self.reasons += [(before + one.entry, one.reason) for one in request.reasons]
             self.undelivered += [before + entry for entry in request.undelivered]
+            if request.is_interrupted:
+                failures = enumerate(request.returned[3::5], before)
+                self.interrupted += [entry for entry, has_failed in failures if not has_failed]
         for one in request.given_up:
             self.given_up.append(
                 GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)

@@ -144,6 +144,7 @@ class QueueSettlements:
             turn.lease_total_ms_max = settings.lease_total_ms_max
         if batch.undelivered:
             turn.undelivered, turn.purged_below = tuple(batch.undelivered), self.purged_below
+        turn.interrupted = tuple(batch.interrupted)
         if batch.reclaimed:
             turn.reclaimed = self.reclaims.column(batch.reclaimed, scheduler.backlog.key_order)
         if requeues:

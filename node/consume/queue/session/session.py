@@ -76,6 +76,7 @@ class ConsumeSession:
         pool: DemandPool,
         heartbeats: HeartbeatRelay,
         open_link: Callable[[int], LinkStream],
+        draining: asyncio.Event,
         presence: own.Presence | None = None,
     ) -> None:
         opened, topic, _, consumer, partitions = request
@@ -84,6 +85,7 @@ class ConsumeSession:
         self._pool = pool
         self._heartbeats = heartbeats
         self._open_link = open_link
+        self._draining = draining
         self._topic = topic
         self._consumer = consumer
         self._stream = stream
@@ -263,6 +265,8 @@ class ConsumeSession:
         settlements. Raises RequestRefused if any is malformed."""
         subscription_id = self._consumer.subscription_id
         plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
+        if self._draining.is_set():
+            plan.interrupt()
         number = self._last_settle = self._last_settle + 1
         self._settles[number] = settle
         attached = self._window.credits

@@ -71,6 +71,12 @@ class SettlementPlan:
     results: list[pb.SettlementResult]
     rounds: dict[int, list[_Round]]
 
+    def interrupt(self) -> None:
+        """Marks the releases as caused by the stop of this node."""
+        for rounds in self.rounds.values():
+            for one in rounds:
+                one.request.is_interrupted = True
+
     def record(self, partition: int, outcomes: bytes) -> None:
         """Takes the outcomes of the partition's next round."""
         current = self.rounds[partition].pop(0)

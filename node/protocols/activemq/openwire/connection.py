@@ -79,6 +79,7 @@ class OpenWireConnection(ClientConnection):
         self._patience: asyncio.Timeout | None = None
         self._closes_by = 0.0
         self._has_ended = False
+        self._last_delivered = c.DELIVERED_UNKNOWN  # applies if the client does not report it
         self.set_deadline(NEGOTIATION_S_MAX, partial(self.abort, "it has sent no WireFormatInfo"))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -246,6 +247,7 @@ class OpenWireConnection(ClientConnection):
 
     def fail(self, asked: Asked, error: JmsError) -> None:
         if error.is_transient and self._fails_over:
+            self._spare_prefetched()
             self.hang_up(error.text)
         else:
             self.answer(asked, error)
@@ -321,8 +323,15 @@ class OpenWireConnection(ClientConnection):
         self.hang_up(why)
 
     def shut_down(self, within_s: float) -> None:
+        self._spare_prefetched()
         self.close("the node is shutting down")
         self._hurry(within_s)
+
+    def _spare_prefetched(self) -> None:
+        """Counts only the deliveries that the client has reported, because the node is the cause of
+        the disconnect. The client sends a message with too many of them to ActiveMQ.DLQ unseen."""
+        if self._finishing is None:
+            self._last_delivered = c.NONE_DELIVERED
 
     async def evict(self, why: str) -> None:
         self.close(why)
@@ -372,7 +381,7 @@ class OpenWireConnection(ClientConnection):
             self.output.flush()
         if (conversation := self._conversation) is not None:
             self._conversation = None
-            await conversation.end(c.DELIVERED_UNKNOWN)
+            await conversation.end(self._last_delivered)
         self._has_ended = True
         if self.is_lost:
             self.release()

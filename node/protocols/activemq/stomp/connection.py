@@ -387,7 +387,8 @@ class StompConnection(ClientConnection):
 
     async def _finish(self) -> None:
         if self._session is not None:
-            await self._session.close()
+            # As in ActiveMQ, a restart does not count what the client has prefetched.
+            await self._session.close(counts_deliveries=not self.server.is_stopping)
         self._session_closed.set()
         self.login.end()
         if (receipt := self._answers.last_receipt) is not None:

@@ -109,9 +109,9 @@ class Consumer:
             self._is_started = True
             self.subscription.wake()
 
-    def close(self) -> None:
+    def close(self, *, counts_deliveries: bool = True) -> None:
         self._is_started, self._is_closed = False, True
-        self.subscription.close()
+        self.subscription.close(last_seen_tag=None if counts_deliveries else 0)
 
     def room(self) -> int:
         is_open = self._is_started and self._connection.is_writable

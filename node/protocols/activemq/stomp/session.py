@@ -67,9 +67,9 @@ class Session:
         if frame.command in ("SEND", "ACK", "NACK"):
             self._spoil(frame.headers.get("transaction"))
 
-    async def close(self) -> None:
+    async def close(self, *, counts_deliveries: bool) -> None:
         while self._consumers:
-            self._consumers.popitem()[1].close()
+            self._consumers.popitem()[1].close(counts_deliveries=counts_deliveries)
         await self.client.close()
 
     def _disconnect(self, _frame: Frame, answer: Answer) -> None:
