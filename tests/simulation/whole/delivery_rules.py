@@ -37,10 +37,11 @@ def _early(ledger):
 def has_one_copy(ledger, message, queue):
     """Returns whether the queue can hold only one copy of the message at a time."""
     reachable = message.route.reachable()
-    # Dedup ids stay in their partition, and each refused attempt becomes a dead letter.
-    forgets = any(q.has_grown or q.overflow == "reject-publish-dlx" for q in message.route.queues)
-    if message.dedup_id and forgets:
-        return False
+    for first in message.route.queues:
+        # Each refused attempt becomes a dead letter.
+        is_refusable = message.dedup_id and first.overflow == "reject-publish-dlx"
+        if is_refusable or message.may_be_stored_again(first):
+            return False
     if ledger.origin is not None:  # What moved during a backup can appear twice.
         return queue in message.route.queues and not (queue.is_in_cycle or ledger.redrives)
     if len(reachable) > len(set(reachable)):

@@ -1,6 +1,7 @@
 """Draws the queues, dead-letter paths and exchanges of a run, and creates them."""
 
 import json
+import math
 from dataclasses import dataclass, field
 
 from quorumq import QuorumqError
@@ -35,6 +36,7 @@ class QueuePlan:
     is_compacted: bool = False
     dead_letters_expired: bool = True
     has_grown: bool = False
+    growth_began_at: float = math.inf  # It has added the last partition.
 
     @property
     def is_fifo(self):

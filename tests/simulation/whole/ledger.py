@@ -86,6 +86,7 @@ class SentMessage:
     attempts: int = 1
     failed_first: bool = False  # It was not confirmed when it was sent again.
     confirmed_at: float = NEVER
+    repeat_confirmed_at: float = NEVER
     refused_at: float = NEVER  # The broker said that it did not store the message.
     met_full_queue: bool = False
     transaction: SentTransaction | None = None
@@ -97,6 +98,8 @@ class SentMessage:
 
     def confirm(self):
         self.confirmed_at = min(self.confirmed_at, now())
+        if self.attempts > 1:
+            self.repeat_confirmed_at = now()
 
     def repeat(self):
         self.attempts += 1
@@ -107,6 +110,15 @@ class SentMessage:
         """Notes a refusal. After a repeat, it says nothing about the earlier attempts."""
         if self.attempts == 1 and len(self.route.queues) + self.route.has_full_subscriber == 1:
             self.refused_at, self.met_full_queue = now(), is_full
+
+    def may_be_stored_again(self, queue, since=-NEVER):
+        """Returns whether a repeat may have reached the queue's added partition after that time.
+
+        Dedup ids stay in their partition, so the repeat is then stored as a new record.
+        """
+        last_at = NEVER if self.failed_first else self.repeat_confirmed_at
+        is_late = last_at >= max(since, queue.growth_began_at)
+        return self.attempts > 1 and queue.has_grown and is_late
 
     def sources_of(self, queue):
         """Returns the queues from which this message can be dead-lettered to the queue."""

@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.loop import run_simulation
 from tests.simulation.whole import delivery_rules, transaction_rules
 from tests.simulation.whole.accounting import Accounting, FinalState
+from tests.simulation.whole.features.kafka import broken_log_rule
 from tests.simulation.whole.layout import QueuePlan, RoutePlan
 from tests.simulation.whole.ledger import (
     LONG_DELAY_MS,
@@ -205,3 +206,42 @@ def test_an_input_is_acknowledged_together_with_its_output_and_once():
     assert history.broken_rules() == []
     history.deliver(repeat.outputs[0], -8)
     assert history.broken_rules() == ["record processed twice"]
+
+
+def _grown_log(**repeat):
+    """Returns a compacted queue that has grown at -20, and a message from before that."""
+    history = _History(is_compacted=True, partitions=2, has_grown=True, growth_began_at=-20)
+    return history, history.send(-30, dedup_id="id", **repeat)
+
+
+@pytest.mark.parametrize(
+    ("repeat", "partition", "missing_at", "rule"),
+    [
+        ({"attempts": 2, "repeat_confirmed_at": -5}, 1, -10, ""),
+        ({"attempts": 2}, 1, -10, ""),
+        ({}, 1, -10, "lost from the log"),
+        ({"attempts": 2, "repeat_confirmed_at": -15}, 1, -10, "lost from the log"),
+        ({"attempts": 2, "repeat_confirmed_at": -5}, 0, -10, "lost from the log"),
+        ({"attempts": 2, "repeat_confirmed_at": -5}, 1, -25, "lost from the log"),
+    ],
+)
+def test_only_a_later_repeat_in_the_added_partition_replaces_a_newer_record(
+    repeat, partition, missing_at, rule
+):
+    history, first = _grown_log(**repeat)
+    assert broken_log_rule(history.send(missing_at), history.work, [(first, partition)]) == rule
+
+
+@pytest.mark.parametrize(
+    ("repeat", "partitions", "rule"),
+    [
+        ({"attempts": 2, "repeat_confirmed_at": -5}, (0, 1), ""),
+        ({"attempts": 2, "repeat_confirmed_at": -5}, (0, 0), "stored twice"),
+        ({"attempts": 2, "repeat_confirmed_at": -5}, (1, 1), "stored twice"),
+        ({"attempts": 2, "repeat_confirmed_at": -25}, (0, 1), "stored twice"),
+        ({}, (0, 1), "stored twice"),
+    ],
+)
+def test_only_a_repeat_in_the_added_partition_is_stored_again(repeat, partitions, rule):
+    history, message = _grown_log(**repeat)
+    assert broken_log_rule(message, history.work, [(message, one) for one in partitions]) == rule

@@ -1,6 +1,7 @@
 """Adds partitions to a topic during the traffic."""
 
 from quorumq.errors import QuorumqError
+from tests.simulation.whole.ledger import now
 
 
 async def operate(world, random):
@@ -11,7 +12,7 @@ async def operate(world, random):
         [one for one in world.layout.queues for _ in range(1 + 2 * one.is_ordered)]
     )
     queue.partitions += 1
-    queue.has_grown = True
+    queue.has_grown, queue.growth_began_at = True, now()
 
     async def grow():
         await world.client.admin.alter_topic(queue.name, partitions=queue.partitions)

@@ -1,6 +1,7 @@
 """Produces over the Kafka protocol, and compares what Kafka and native readers find in a topic."""
 
 import asyncio
+from collections import Counter
 
 from tests.simulation.kafka import records
 from tests.simulation.kafka.harness import KafkaCluster
@@ -48,27 +49,41 @@ async def _check_topic(world, random, queue):
     if not (first.items() <= fetched.items() if queue.is_compacted else first == fetched):
         world.violations.append(("readers disagree", f"Kafka read {fetched}, native {first}"))
     world.facts["read by Kafka"] += len(fetched)
+    entries = [(world.ledger.messages[one.value], one.partition) for one in stored]
     for message in world.ledger.messages.values():
         if queue not in message.route.queues or message.confirmed_at == NEVER:
             continue
-        count = values.count(message.value)
-        others = [world.ledger.messages[one.value] for one in stored if one.key == message.key]
-        is_replaced = any(_may_follow(other, message, queue) for other in others)
-        if not count and queue.is_compacted and is_replaced:
+        if rule := broken_log_rule(message, queue, entries):
+            world.violations.append((rule, f"{message} in {queue.name}"))
+        elif message.value not in values:
             world.facts["record removed by compaction"] += 1
-        elif not count:
-            world.violations.append(("lost from the log", f"{message} in {queue.name}"))
-        elif count > message.route.reachable().count(queue) and not (
-            message.dedup_id and queue.has_grown
-        ):
-            world.violations.append(("stored twice", f"{message} in {queue.name}"))
 
 
-def _may_follow(later, earlier, queue):
-    # A repeated send is stored again, at any later time, if its key has moved to a new partition.
-    if later.dedup_id and queue.has_grown:
+def broken_log_rule(message, queue, entries):
+    """Judges a confirmed message. `entries` has each stored SentMessage with its partition."""
+    counts = Counter(partition for one, partition in entries if one is message)
+    if not counts:
+        is_replaced = any(_may_replace(*entry, message, queue) for entry in entries)
+        return "" if queue.is_compacted and is_replaced else "lost from the log"
+    copies_max = message.route.reachable().count(queue)
+    if message.may_be_stored_again(queue):
+        added = counts.pop(queue.partitions - 1, 0)
+        return "stored twice" if max(added, counts.total()) > copies_max else ""
+    return "stored twice" if counts.total() > copies_max else ""
+
+
+def _may_replace(later, partition, earlier, queue):
+    """Returns whether a stored message may follow another of its key in the same partition."""
+    if later.key != earlier.key:
+        return False
+    if later.route.queues[0].role == "delay":
         return True
-    return later.confirmed_at >= earlier.sent_at or later.route.queues[0].role == "delay"
+    if queue.has_grown and partition == queue.partitions - 1:
+        if earlier.confirmed_at < queue.growth_began_at:
+            return False  # It is in an older partition.
+        if later.may_be_stored_again(queue, since=earlier.sent_at):
+            return True
+    return later.confirmed_at >= earlier.sent_at
 
 
 async def _fetch_all(world, random, queue):
