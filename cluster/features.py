@@ -79,3 +79,5 @@ PENDING_SCHEDULES: Final = 15  # A schedule can wait for the transaction that cr
 
 INTERRUPTED_DELIVERIES: Final = 16  # The releases of a stopping node are no failed attempts.
 ACTIVEMQ_CRON: Final = 16  # A cron expression can combine its day fields as ActiveMQ does.
+PREPARED_COPIES: Final = 16  # A transient queue reserves room for a transaction before its commit.
+HELD_SCHEDULES: Final = 16  # A commit that only creates schedules waits for a backup's hold.

@@ -60,9 +60,9 @@ TOPICS_PURE = tuple(
 # The layers of node/ above the replicas, from the top. Each imports only itself and later ones.
 LAYERS = (
     "node.api",
+    "node.backup.service",
     "node.schedules",
     "node.auth",
-    "node.backup.service",
     "node.transactions",
     "node.routing",
     "node.queues",
