@@ -81,3 +81,5 @@ INTERRUPTED_DELIVERIES: Final = 16  # The releases of a stopping node are no fai
 ACTIVEMQ_CRON: Final = 16  # A cron expression can combine its day fields as ActiveMQ does.
 PREPARED_COPIES: Final = 16  # A transient queue reserves room for a transaction before its commit.
 HELD_SCHEDULES: Final = 16  # A commit that only creates schedules waits for a backup's hold.
+UNDONE_ENTRIES: Final = 16  # An abort frees the entry ids and idempotent ids that it had used.
+ACKED_BY_ALL: Final = 16  # A deletion with ACKED also spares what stream subscriptions need.

@@ -286,7 +286,10 @@ class StreamEntriesApi:
         return topic, self._router.group_id(topic, partition)
 
     def _planned(self, writer: EntryWriter, batch: EntryBatch, added: list[Added]) -> PlannedBatch:
-        """The batches of a partition are written in order, so `added` is too."""
+        """The batches of a partition are written in order, so `added` is too.
+
+        An acknowledgement that is refused aborts the transaction. Chosen ids are not used until
+        that is ruled out, because other entries could take higher ones before the retry."""
         request = batch.request()
 
         async def write(
@@ -297,7 +300,15 @@ class StreamEntriesApi:
             added.extend(added_of(await self._service.change(writer.group_id, request, deadline)))
 
         partition = writer.topic.group_ids.index(writer.group_id)
-        return PlannedBatch(writer.topic, partition, request.batch, is_keyed=False, write=write)
+        has_chosen_ids = any(mode in request.change.add.modes for mode in _CHOSEN_IDS)
+        return PlannedBatch(
+            writer.topic,
+            partition,
+            request.batch,
+            is_keyed=False,
+            write=write,
+            follows_inputs=has_chosen_ids,
+        )
 
     async def _trim_committed(
         self,

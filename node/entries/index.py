@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from cluster.interfaces import EngineReader
+from node.partition.entries.aborts import entries_added
 from node.partition.entries.ids import id_text, unpack_runs
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
@@ -137,7 +138,7 @@ def visible_last_id(store: PartitionStore) -> int:
     """Returns an id that separates the visible entries from all that will become visible."""
     machine = store.machine
     if machine.stable_offset < machine.next_offset:
-        return (id_at(store, machine.stable_offset) or 1) - 1
+        return min((id_at(store, machine.stable_offset) or 1) - 1, machine.entries.decided_id)
     return machine.entries.last_id
 
 
@@ -146,7 +147,7 @@ def facts(store: PartitionStore) -> StreamFacts:
     length = machine.count_records()
     return StreamFacts(
         length,
-        machine.stable_offset + table.added_shift,
+        entries_added(machine),
         (id_at(store, machine.live_offset(0)) or 0) if length else 0,
         visible_last_id(store),
         table.max_deleted_id,

@@ -10,6 +10,7 @@ from cluster.api import NotLeader, Throttled
 from cluster.interfaces import Engine
 from node.entries import index
 from node.entries.pages import page_between
+from node.entries.subscribers import add_needed_offset
 from node.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
 from node.metadata.topics.topic_settings import settings_of
 from node.observability.counters import NodeCounters
@@ -20,11 +21,14 @@ from node.partition.commands import (
     EntriesChanged,
     ProducerSequence,
     SequenceRules,
+    TransactionRef,
 )
+from node.partition.entries.changes import UNDECIDED
 from node.partition.entries.ids import (
     BLOCK_OFFSETS,
     ID_MAX,
     Addition,
+    RefPolicy,
     pack_id,
     unpack_id,
     unpack_ids,
@@ -40,7 +44,12 @@ from node.storage.disk_watch import DiskRoom
 from node.v1 import entries_pb2 as pb
 
 TRANSACTION_WAIT_S = 1.0
+_RETRY_S = 0.25
 _IDS_PER_TURN = 100
+
+
+class _Undecided(Exception):
+    """The machine has refused a batch, because another transaction has yet to end."""
 
 
 class EntryLeader:
@@ -67,10 +76,12 @@ class EntryLeader:
         if latest is not None and latest.number == change.number:
             return pb.EntryResult.FromString(latest.result)  # A full disk must not hide it.
         if change.HasField("add"):
-            return await self._add(local, request)
+            return await self._add_when_decided(local, request)
         if not change.HasField("delete"):  # A deletion is retried while its entries are hidden.
             await _await_transactions(store)
         await _find_offsets(store, change)
+        if RefPolicy.ACKED in (change.trim.policy, change.delete.policy):
+            add_needed_offset(self._router, local, change)
         command = ChangeEntries(store.stamp(), change.SerializeToString())
         return pb.EntryResult.FromString((await _propose(local, command, term)).result)
 
@@ -116,6 +127,21 @@ class EntryLeader:
         await local.group.read_index()
         await _await_transactions(local.store)
 
+    async def _add_when_decided(
+        self, local: LocalReplica, request: pb.ChangeEntriesRequest
+    ) -> pb.EntryResult:
+        """Waits briefly for the open transactions on which the outcome of an entry depends."""
+        deadline, store = Deadline(TRANSACTION_WAIT_S), local.store
+        while True:
+            with suppress(_Undecided):
+                return await self._add(local, request)
+            if deadline.left_s():
+                await _await_any_end(store, deadline)
+            elif request.transaction:
+                raise _wait_or_abort(store, codec.decode_transaction(request.transaction))
+            else:  # The batch has the entries of other clients too.
+                request.change.add.reports_undecided = True
+
     async def _add(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         loop, store = asyncio.get_running_loop(), local.store
         begun_at = loop.time()
@@ -127,6 +153,8 @@ class EntryLeader:
         append, _ = ingest(request.batch, settings_of(topic).limits, has_producer=False)
         for trim in request.change.add.trims:
             _find_trim_offset(store, trim)
+        if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
+            add_needed_offset(self._router, local, request.change)
         append.stamp, append.entries = store.stamp(), request.change.SerializeToString()
         if request.transaction:
             append.transaction = ref = codec.decode_transaction(request.transaction)
@@ -155,7 +183,7 @@ async def _propose(
     except Throttled as error:
         raise LeaderNotReady(str(error)) from error
     if isinstance(reply, CommandRefused):
-        raise of_reply(reply)
+        raise _Undecided if reply == UNDECIDED else of_reply(reply)
     assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of entries"
     return reply
 
@@ -194,6 +222,23 @@ async def _await_transactions(store: PartitionStore) -> None:
     end, deadline = store.machine.entries.added_end, Deadline(TRANSACTION_WAIT_S)
     while store.machine.stable_offset < end and await _next_change(store, deadline):
         pass
+
+
+async def _await_any_end(store: PartitionStore, deadline: Deadline) -> None:
+    """The awaited transaction may have ended already, so this wait is short."""
+    transactions = store.machine.transactions
+    deadline, before = Deadline(min(_RETRY_S, deadline.left_s())), transactions.last_ended()
+    while transactions.writing and transactions.last_ended() == before:
+        if not await _next_change(store, deadline):
+            return
+
+
+def _wait_or_abort(store: PartitionStore, ref: TransactionRef) -> Exception:
+    """Only the oldest transaction goes on waiting, so that two never wait for each other."""
+    others = (one.ref for one in store.machine.transactions.writing.values())
+    if any((one.started_ms, one.producer_id) < (ref.started_ms, ref.producer_id) for one in others):
+        return of_reply(UNDECIDED)
+    return LeaderNotReady(UNDECIDED.message)
 
 
 async def _next_change(store: PartitionStore, deadline: Deadline) -> bool:

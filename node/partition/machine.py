@@ -85,6 +85,7 @@ from node.partition.compaction_progress import CompactionProgress
 from node.partition.coordinator.table import CoordinatorTable
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
+from node.partition.entries.aborts import end_entries, forget_earlier_aborts, note_ids
 from node.partition.entries.changes import add_entries, change_entries
 from node.partition.entries.idempotence import IdempotenceWindow
 from node.partition.entries.ids import ID_MAX
@@ -375,6 +376,8 @@ class PartitionMachine:
         if state.entries.is_active and self.entries.is_active:
             self.entries, self.idempotence = state.entries, state.idempotence
         state.abort_transactions()
+        if state.machine_version < features.UNDONE_ENTRIES <= self.machine_version:
+            forget_earlier_aborts(state)
         self.first_offset, self.next_offset = state.first_offset, state.next_offset
         self.stable_offset = self.next_offset
         self._advance_clocks(Stamp(state.log_time_ms, state.wall_time_ms))
@@ -452,10 +455,13 @@ class PartitionMachine:
             skipped,
         )
         if entries.is_active and not append.entries:
+            decided_id = entries.decided_id if self.transactions.writing else 0
             if now_ms << 64 | base_offset > entries.last_id:
                 entries.last_id = now_ms << 64 | self.next_offset - 1
             else:
                 effect.ids = entries.take_next(effect.record_count)
+            if self.transactions.writing:
+                note_ids(self, append, decided_id)
         return reply, (effect,)
 
     def _assign_offsets(self, append: Append) -> Appended | CommandRefused:
@@ -538,8 +544,10 @@ class PartitionMachine:
         if ended is None:
             return TransactionEnded(transactions.outcome(ref))
         self.stable_offset = transactions.stable_offset(self.next_offset)
-        if ended.records and not is_committed:
-            self._remove_records(ended)
+        if ended.records:
+            end_entries(self, ended, is_committed=is_committed)
+            if not is_committed:
+                self._remove_records(ended)
         end_inputs(self, ended.index, is_committed=is_committed)
         return TransactionEnded(is_committed)
 
@@ -827,6 +835,8 @@ class PartitionMachine:
         self.origins.upgrade(
             self.machine_version, command.machine_version, self.queues, self.next_offset
         )
+        if self.machine_version < features.UNDONE_ENTRIES <= command.machine_version:
+            forget_earlier_aborts(self)
         self.machine_version = max(self.machine_version, command.machine_version)
         self.queues.context.machine_version = self.machine_version
         if self.machine_version >= features.REDIS_STREAMS and not self.entries.is_active:

@@ -122,7 +122,7 @@ class GroupOperations:
             finally:
                 memory.proposer = None
 
-        proposer = memory.proposer = StepProposer(local, leader, on_delivered)
+        proposer = memory.proposer = StepProposer(self._router, local, leader, on_delivered)
         result = proposer.add(step)
         self._tasks.start(run(), name=f"group-steps-{local.group_id}")
         return result

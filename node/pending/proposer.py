@@ -14,7 +14,8 @@ from contextlib import suppress
 from cluster.api import NotLeader
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.entries import index
-from node.metadata.partition_router import propose
+from node.entries.subscribers import add_needed_offset
+from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import ChangeGroup, GroupChanged
 from node.partition.pending.ids import NO_OFFSET, id_message, id_of, ids_of
 from node.pending.window import needs_scheduler, plan_window, stream_facts
@@ -35,8 +36,13 @@ class StepProposer:
     """Has a queue of steps, which `run` empties. `on_delivered` gets the number of new entries."""
 
     def __init__(
-        self, local: LocalReplica, leader: QueueLeader, on_delivered: Callable[[int], None]
+        self,
+        router: PartitionRouter,
+        local: LocalReplica,
+        leader: QueueLeader,
+        on_delivered: Callable[[int], None],
     ) -> None:
+        self._router = router
         self._local = local
         self._leader = leader
         self._on_delivered = on_delivered
@@ -93,6 +99,8 @@ class StepProposer:
             change.window.SetInParent()
             plan_window(leader, sum(step.count for step in reads), change.window)
             change.stream.CopyFrom(stream_facts(store))
+        if any(step.mode == _Step.MODE_ACKED for step in steps):
+            add_needed_offset(self._router, self._local, change)
         if has_moved := steps[-1].kind in _MOVES:
             self._local.moves_back()
         next_row_id, delivered = queue.next_id, queue.delivered_records

@@ -12,6 +12,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from cluster.tasks import TaskGroup
 from node.metadata.partition_router import PartitionRouter
@@ -227,15 +228,18 @@ class StepRunner:
             await self._report(report, Deadline(HOLD_S))
 
     async def _write_all(self, attempt: _Attempt, work: StepWork) -> None:
-        async def write(group_id: int) -> None:
+        async def write(phase: dict[int, PartitionWork], group_id: int) -> None:
             try:
-                await self._write(attempt, group_id, work.partitions[group_id])
+                await self._write(attempt, group_id, phase[group_id])
             except RequestRefused as refused:
                 # The others now stop early, and their errors would hide this one.
                 attempt.failure = attempt.failure or refused
 
         while True:
-            await ask_all(list(work.partitions), write, comes_last=self._router.is_leaderless)
+            for phase in work.phases():
+                await ask_all(
+                    list(phase), partial(write, phase), comes_last=self._router.is_leaderless
+                )
             if attempt.failure is not None or not attempt.stale:
                 return
             work, attempt.stale = await self._planner.replan(attempt.stale, attempt.deadline), []

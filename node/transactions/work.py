@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from cluster.api import RandomSource
@@ -21,7 +21,8 @@ _RUNS_PER_COMMAND = 20_000
 class PlannedBatch(NamedTuple):
     """`is_keyed` means that the topic's slot map chose the partition. `is_copy` marks messages from
     an exchange, which are dropped if their queue is deleted. `write` replaces the ordinary append,
-    and is given the batch's number and whether it commits."""
+    and is given the batch's number and whether it commits. With `follows_inputs`, it is written
+    only once all acknowledgements and positions of the step have been accepted."""
 
     topic: Topic
     partition: int
@@ -29,6 +30,7 @@ class PlannedBatch(NamedTuple):
     is_keyed: bool
     is_copy: bool = False
     write: Callable[[TransactionRef, int, Deadline, bool], Awaitable[None]] | None = None
+    follows_inputs: bool = False
 
 
 @dataclass(slots=True)
@@ -92,6 +94,16 @@ class StepWork:
             uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
         ):
             self.add(PlannedBatch(topic, share.partition, share.batch, True, is_copy))
+
+    def phases(self) -> list[dict[int, PartitionWork]]:
+        """Returns the work in the parts that must follow each other."""
+        parts = self.partitions.items()
+        if not any(batch.follows_inputs for _, work in parts for batch in work.batches):
+            return [self.partitions]
+        return [
+            {group_id: replace(work, batches=[]) for group_id, work in parts},
+            {group_id: PartitionWork(work.batches) for group_id, work in parts},
+        ]
 
     @property
     def is_one_command(self) -> bool:

@@ -15,10 +15,12 @@ from node.partition.commands import (
     Reply,
 )
 from node.partition.compacted import ABORTED_BYTES_MAX
+from node.partition.entries.aborts import OtherTransactions, entries_added, note_ids, undoes_aborts
 from node.partition.entries.idempotence import DIGEST_BYTES, Remembered
 from node.partition.entries.ids import (
     ID_BYTES,
     ID_MAX,
+    SEQUENCE_MAX,
     Addition,
     IdMode,
     RefPolicy,
@@ -33,10 +35,15 @@ from node.partition.entries.removal import delete_entries
 from node.partition.entries.table import LatestChange
 from node.partition.entries.trims import Trimmer
 from node.partition.offset_bits import bits_at
+from node.partition.pending.references import needed_from
+from node.partition.transactions import Key
 from node.v1 import entries_pb2 as pb
 
 Outcome = tuple[Reply, tuple[Effect, ...]]
 
+UNDECIDED = CommandRefused(
+    Reason.OPERATION_CONFLICT, "an open transaction has added an entry with this or a higher id"
+)
 _SUPERSEDED = CommandRefused(Reason.OPERATION_CONFLICT, "the writer has made a later change")
 _NO_ROOM = CommandRefused(
     Reason.QUOTA,
@@ -60,8 +67,12 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
     change = pb.EntryChange.FromString(append.entries)
     if (repeat := _answer_repeat(machine, change)) is not None:
         return repeat, ()
-    numbering = _number(machine, change.add, append.record_count)
+    ref = append.transaction
+    own = None if ref is None else (ref.producer_id, ref.number)
+    numbering = _number(machine, change.add, append.record_count, own)
     table, ids, outcomes = machine.entries, numbering.ids, numbering.outcomes
+    if Addition.UNDECIDED in outcomes and not change.add.reports_undecided:
+        return UNDECIDED, ()
     result = pb.EntryResult(id_runs=pack_runs(ids), outcomes=outcomes)
     effects: tuple[Effect, ...] = ()
     if ids:
@@ -73,14 +84,16 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
         appended.ids = result.id_runs
         if outcomes:
             appended.skipped = bits_at([n for n, one in enumerate(outcomes) if one], len(outcomes))
-        old_last_id, table.last_id, table.added_end = table.last_id, ids[-1], machine.next_offset
+        old_last_id, decided_id = table.last_id, table.decided_id
+        table.last_id, table.added_end = ids[-1], machine.next_offset
+        note_ids(machine, append, decided_id)
         for digests, place in numbering.remembered.items():
             offset = -1 if append.transaction is None else appended.base_offset + place
             machine.idempotence.remember(
                 digests, Remembered(ids[place], machine.log_time_ms, offset)
             )
         if change.add.trims:
-            effects += _trim_after(Trimmer(machine, old_last_id, ids), change.add, outcomes)
+            effects += _trim_after(Trimmer(machine, change, old_last_id, ids), change.add, outcomes)
     if numbering.repeated_ids:
         machine.idempotence.repeated += len(numbering.repeated_ids)
         result.repeated_ids = b"".join(map(pack_id, numbering.repeated_ids))
@@ -96,7 +109,8 @@ def change_entries(machine: Partition, data: bytes) -> Outcome:
     effects: tuple[Effect, ...] = ()
     match change.WhichOneof("kind"):
         case "trim":
-            length, trimmer = machine.count_records(), Trimmer(machine, machine.entries.last_id)
+            length = machine.count_records()
+            trimmer = Trimmer(machine, change, machine.entries.last_id)
             trimmer.trim(change.trim)
             effects = trimmer.finish()
             result.removed = length - machine.count_records()
@@ -104,7 +118,8 @@ def change_entries(machine: Partition, data: bytes) -> Outcome:
             if not machine.compacted.has_room_for_aborts:
                 return _NO_ROOM, ()
             entries = zip(change.delete.offsets, unpack_ids(change.delete.ids), strict=True)
-            outcomes, effects = delete_entries(machine, entries, RefPolicy(change.delete.policy))
+            policy = RefPolicy(change.delete.policy)
+            outcomes, effects = delete_entries(machine, entries, policy, needed_from(change))
             result.outcomes = bytes(outcomes)
         case "set_id":
             result.failure = _set_id(machine, change.set_id)
@@ -131,28 +146,36 @@ def _finish(machine: Partition, change: pb.EntryChange, result: pb.EntryResult) 
     return EntriesChanged(latest.result)
 
 
-def _number(machine: Partition, add: pb.EntryAdditions, count: int) -> _Numbering:
+def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | None) -> _Numbering:
     last_id, now_ms = machine.entries.last_id, machine.wall_time_ms
     first = automatic_id(last_id, now_ms)
     if not add.modes and first + count <= ID_MAX:
         return _Numbering(range(first, first + count))
     ids: list[int] = []
     numbering, outcomes, operands, at = _Numbering(ids), bytearray(), add.operands, 0
+    others = OtherTransactions(machine, own)
     for mode in add.modes or bytes(count):
-        entry_id, digests = automatic_id(last_id, now_ms), b""
+        entry_id, highest_id, digests = automatic_id(last_id, now_ms), ID_MAX, b""
         if mode == IdMode.IDEMPOTENT:
             digests, at = operands[at : at + 2 * DIGEST_BYTES], at + 2 * DIGEST_BYTES
             place = numbering.remembered.get(digests)
-            if known := _known_id(machine, digests) if place is None else ids[place]:
-                numbering.repeated_ids.append(known)
-                outcomes.append(Addition.REPEATED)
+            if known := _known(machine, digests) if place is None else Remembered(ids[place], 0):
+                if others.hold(known.offset):
+                    outcomes.append(Addition.UNDECIDED)
+                else:
+                    numbering.repeated_ids.append(known.entry_id)
+                    outcomes.append(Addition.REPEATED)
                 continue
         elif mode:
             entry_id, at = unpack_id(operands[at : at + ID_BYTES]), at + ID_BYTES
+            highest_id = entry_id | SEQUENCE_MAX if mode == IdMode.NEXT_SEQUENCE else entry_id
             if mode == IdMode.NEXT_SEQUENCE and entry_id >> 64 == (last_id + 1) >> 64:
                 entry_id = last_id + 1
         if last_id == ID_MAX or entry_id <= last_id:
-            outcomes.append(Addition.EXHAUSTED if last_id == ID_MAX else Addition.TOO_SMALL)
+            if not ids and highest_id > others.taken_id:
+                outcomes.append(Addition.UNDECIDED)
+            else:
+                outcomes.append(Addition.EXHAUSTED if last_id == ID_MAX else Addition.TOO_SMALL)
             continue
         if digests:
             numbering.remembered[digests] = len(ids)
@@ -162,12 +185,12 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int) -> _Numberin
     return numbering
 
 
-def _known_id(machine: Partition, digests: bytes) -> int:
-    """Returns the id of a remembered message, or 0. An aborted one must not suppress its retry."""
+def _known(machine: Partition, digests: bytes) -> Remembered | None:
+    """Returns a remembered message. Older versions also remember the aborted ones."""
     known = machine.idempotence.find(digests, machine.log_time_ms)
-    if known is None or (known.offset >= 0 and machine.compacted.bits(known.offset, 1)):
-        return 0
-    return known.entry_id
+    if known is None or known.offset < 0 or undoes_aborts(machine):
+        return known
+    return None if machine.compacted.bits(known.offset, 1) else known
 
 
 def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tuple[Effect, ...]:
@@ -189,8 +212,9 @@ def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:
     if wanted.HasField("entries_added"):
         if wanted.entries_added < machine.count_records():
             return pb.ENTRY_FAILURE_ADDED_BELOW_LENGTH
-        table.added_shift = wanted.entries_added - machine.stable_offset
+        table.added_shift += wanted.entries_added - entries_added(machine)
     table.last_id = entry_id
+    table.note_decided()
     table.max_deleted_id = unpack_id(wanted.max_deleted_id) or table.max_deleted_id
     return pb.ENTRY_FAILURE_UNSPECIFIED
 
@@ -199,6 +223,8 @@ def _remember(machine: Partition, wanted: pb.IdempotentEntry) -> pb.EntryFailure
     entry_id, offset = unpack_id(wanted.id), wanted.offset
     if not 0 <= offset < machine.stable_offset or machine.live_offset(offset) != offset:
         return pb.ENTRY_FAILURE_NO_ENTRY
-    if not (known := _known_id(machine, wanted.digests)):
+    if (known := _known(machine, wanted.digests)) is None:
         machine.idempotence.remember(wanted.digests, Remembered(entry_id, machine.log_time_ms))
-    return pb.ENTRY_FAILURE_UNSPECIFIED if known in (0, entry_id) else pb.ENTRY_FAILURE_OTHER_ENTRY
+    elif known.entry_id != entry_id:
+        return pb.ENTRY_FAILURE_OTHER_ENTRY
+    return pb.ENTRY_FAILURE_UNSPECIFIED

@@ -7,6 +7,7 @@ an entry id. The topic's dedup window can do none of that. Names arrive as diges
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -66,6 +67,17 @@ class IdempotenceWindow:
         self._count += len(messages)
         self._changed[producer] = None
         self.added += 1
+
+    def forget_aborted(self, first_offset: int, is_aborted: Callable[[int], object]) -> None:
+        """Forgets the messages from `first_offset` on whose transaction was aborted."""
+        for producer, messages in list(self._producers.items()):
+            later = (item for item in messages.items() if item[1].offset >= first_offset)
+            for message in [message for message, one in later if is_aborted(one.offset)]:
+                del messages[message]
+                self._count -= 1
+                self._changed[producer] = None
+            if not messages:
+                del self._producers[producer]
 
     def configure(self, duration_s: int, size_max: int) -> None:
         """Forgets all messages if a setting changes, as Redis does. Zero keeps a setting."""

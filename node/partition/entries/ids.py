@@ -29,6 +29,7 @@ class Addition(IntEnum):
     REPEATED = 1
     TOO_SMALL = 2
     EXHAUSTED = 3
+    UNDECIDED = 4  # The outcome depends on whether another transaction commits.
 
 
 class RefPolicy(IntEnum):

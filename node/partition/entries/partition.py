@@ -11,6 +11,7 @@ from node.partition.entries.table import EntryTable
 from node.partition.holes import Holes
 from node.partition.queues import Queues
 from node.partition.redrives import Redrives
+from node.partition.transactions import Transactions
 
 
 class Partition(Protocol):
@@ -28,6 +29,7 @@ class Partition(Protocol):
     compacted: CompactedOffsets
     queues: Queues
     redrives: Redrives
+    transactions: Transactions
 
     def count_records(self, first: int = 0, end: int | None = None) -> int: ...
 

@@ -26,6 +26,7 @@ def delete_entries(
     machine: Partition,
     entries: Iterable[tuple[int, int]],
     policy: RefPolicy = RefPolicy.KEEP,
+    needed_from: int = references.NOT_NEEDED,
 ) -> tuple[list[Deletion], tuple[Effect, ...]]:
     """Deletes entries that are given by offset and id. An id without a record has the offset -1."""
     outcomes, queues, table = [], machine.queues, machine.entries
@@ -36,7 +37,9 @@ def delete_entries(
             references.drop_id(queues, entry_id)
         if offset in held or (
             policy is RefPolicy.ACKED
-            and references.is_referenced(queues, offset if is_stored else None, entry_id)
+            and references.is_referenced(
+                queues, offset if is_stored else None, entry_id, needed_from
+            )
         ):
             outcomes.append(Deletion.REFERENCED)
         elif not is_stored or offset in deleted:
@@ -73,7 +76,7 @@ def limited(machine: Partition, first: int, offset: int, limit: int) -> int:
 
 
 def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Range]:
-    """Returns the oldest ranges below `end` that no group needs, with `count_max` records."""
+    """Returns the oldest ranges below `end` that no queue needs, with `count_max` records."""
     end = min([end, *(queue.cursor for queue in machine.queues)])
     ranges: list[Range] = []
     at, spared_chunks = machine.live_offset(0), 0

@@ -6,14 +6,17 @@ import struct
 from functools import partial
 from typing import NamedTuple
 
-from node.partition.entries.ids import pack_id, pack_run, unpack_id
+from node.partition.entries.ids import ID_BYTES, pack_id, pack_run, unpack_id
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 from node.partition.time_corrections import TimeCorrections
+from node.partition.transactions import Key
 
 WRITERS_MAX = 1_024
 
 _HEAD_NAME, _TIMES_NAME, _WRITER_PREFIX = b"entries/head", b"entries/times", b"entries/writer/"
+_UNDECIDED_NAME = b"entries/undecided"
 _HEAD = struct.Struct("<16s16sqQQ")
+_UNDECIDED = struct.Struct("<QQ16s")
 _WRITER_HEAD = struct.Struct("<QQ")
 _EMPTY_HEAD = VERSION_BYTE + bytes(_HEAD.size)
 
@@ -31,6 +34,7 @@ class EntryTable:
     - `added_shift` is what XSETID has added to the count of all entries ever.
     - `added_end` is the offset after the last record that XADD has stored.
     - `writers` has the latest change of each writer, so that a repeat gets the same result.
+    - `undecided` has the highest id of each open transaction whose abort may lower `last_id`.
     """
 
     def __init__(self, *, is_active: bool) -> None:
@@ -40,6 +44,9 @@ class EntryTable:
         self.added_shift = 0
         self.added_end = 0
         self.writers: dict[int, LatestChange] = {}
+        self.undecided: dict[Key, int] = {}
+        self._decided_id = 0  # It is valid only while `undecided` has rows.
+        self._is_undecided_changed = False
         # The ids of the records from before the upgrade keep the corrections of that moment.
         self._earlier_end = 0
         self._earlier_times = TimeCorrections()
@@ -63,6 +70,31 @@ class EntryTable:
         self.last_id += count
         return pack_run(self.last_id - count + 1, count)
 
+    @property
+    def decided_id(self) -> int:
+        """What `last_id` will be if all open transactions abort."""
+        return self._decided_id if self.undecided else self.last_id
+
+    def note_undecided(self, transaction: Key, decided_id: int) -> None:
+        """Notes that an open transaction has taken the last id. `decided_id` is from before."""
+        self.undecided[transaction], self._decided_id = self.last_id, decided_id
+        self._is_undecided_changed = True
+
+    def note_decided(self) -> None:
+        """Notes that no abort can free the last id, and therefore none below it."""
+        self._is_undecided_changed |= bool(self.undecided)
+        self.undecided.clear()
+
+    def end_transaction(self, transaction: Key, *, is_committed: bool) -> None:
+        """An abort frees the transaction's ids, so that its retry can use them."""
+        if (highest_id := self.undecided.pop(transaction, None)) is None:
+            return
+        self._is_undecided_changed = True
+        if is_committed:
+            self._decided_id = max(self._decided_id, highest_id)
+        else:
+            self.last_id = max([self._decided_id, *self.undecided.values()])
+
     def note_change(self, writer: int, change: LatestChange) -> None:
         self.writers[writer] = change
         self._changed_writers[writer] = None
@@ -73,6 +105,7 @@ class EntryTable:
 
     def mark_all_changed(self) -> None:
         self._stored_head = _EMPTY_HEAD
+        self._is_undecided_changed |= bool(self.undecided)
         self._earlier_times.mark_all_changed()
         self._changed_writers.update(dict.fromkeys(self.writers))
 
@@ -85,6 +118,10 @@ class EntryTable:
         if head != self._stored_head:
             self._stored_head = head
             frozen.append((_HEAD_NAME, None if head == _EMPTY_HEAD else lambda: head))
+        if self._is_undecided_changed:
+            self._is_undecided_changed = False
+            rows = partial(_encode_undecided, self._decided_id, self.undecided.copy())
+            frozen.append((_UNDECIDED_NAME, rows if self.undecided else None))
         changed, self._changed_writers = self._changed_writers, {}
         for writer in changed:
             change = self.writers.get(writer)
@@ -101,10 +138,18 @@ class EntryTable:
             self.last_id, self.max_deleted_id = unpack_id(last), unpack_id(deleted)
             self.added_shift, self.added_end, self._earlier_end = numbers
             self._stored_head = data
+        elif name == _UNDECIDED_NAME:
+            self._decided_id = unpack_id(reader.take(ID_BYTES))
+            self.undecided = {row[:2]: unpack_id(row[2]) for row in reader.rest(_UNDECIDED)}
         else:
             number, index = reader.numbers(_WRITER_HEAD)
             writer = int(name.removeprefix(_WRITER_PREFIX), 16)
             self.writers[writer] = LatestChange(number, index, data[1 + _WRITER_HEAD.size :])
+
+
+def _encode_undecided(decided_id: int, highest_ids: dict[Key, int]) -> bytes:
+    rows = (_UNDECIDED.pack(*key, pack_id(one)) for key, one in highest_ids.items())
+    return VERSION_BYTE + pack_id(decided_id) + b"".join(rows)
 
 
 def _encode(change: LatestChange) -> bytes:

@@ -10,7 +10,7 @@ from node.partition.entries import removal
 from node.partition.entries.ids import RefPolicy, unpack_id
 from node.partition.entries.partition import Partition
 from node.partition.pending import references
-from node.v1.entries_pb2 import EntryTrim
+from node.v1.entries_pb2 import EntryChange, EntryTrim
 
 
 class Trimmer:
@@ -19,8 +19,11 @@ class Trimmer:
     Consecutive trims of a prefix are merged, because each costs a range deletion in the index.
     """
 
-    def __init__(self, machine: Partition, old_last_id: int, new_ids: Sequence[int] = ()) -> None:
+    def __init__(
+        self, machine: Partition, change: EntryChange, old_last_id: int, new_ids: Sequence[int] = ()
+    ) -> None:
         self._machine = machine
+        self._needed_from = references.needed_from(change)
         self._old_last_id = old_last_id
         self._new_ids = new_ids
         self._base_offset = machine.next_offset - len(new_ids)
@@ -39,7 +42,7 @@ class Trimmer:
         if policy == RefPolicy.ACKED:
             self._flush()
             count = machine.count_records(0, offset)
-            bound = removal.limited(machine, self._first, end, trim.limit)
+            bound = min(removal.limited(machine, self._first, end, trim.limit), self._needed_from)
             ranges = removal.acknowledged_ranges(
                 machine, bound if is_by_length else min(bound, offset), count
             )

@@ -1,4 +1,4 @@
-"""Implements what the options ACKED and DELREF of deletions mean for a partition's queues."""
+"""Implements what the options ACKED and DELREF of deletions mean for subscriptions."""
 
 from __future__ import annotations
 
@@ -7,6 +7,15 @@ from collections.abc import Iterable
 from node.partition.offset_bits import run_bits
 from node.partition.pending.ids import SEQ_MASK
 from node.partition.queue import Queue
+from node.v1.entries_pb2 import EntryChange
+from node.v1.pending_pb2 import GroupChange
+
+NOT_NEEDED = 1 << 64
+
+
+def needed_from(change: EntryChange | GroupChange) -> int:
+    """Returns the offset from which subscriptions other than the queues need all records."""
+    return change.needed_from if change.HasField("needed_from") else NOT_NEEDED
 
 
 def referenced_bits(queues: Iterable[Queue], base: int, count: int) -> int:
@@ -19,8 +28,12 @@ def referenced_bits(queues: Iterable[Queue], base: int, count: int) -> int:
     return bits
 
 
-def is_referenced(queues: Iterable[Queue], offset: int | None, entry_id: int) -> bool:
-    """Returns whether a queue needs the entry. The offset is None if the entry does not exist."""
+def is_referenced(
+    queues: Iterable[Queue], offset: int | None, entry_id: int, needed_from: int
+) -> bool:
+    """Returns whether a subscription needs the entry, whose offset is None if it does not exist."""
+    if offset is not None and offset >= needed_from:
+        return True
     for queue in queues:
         group = queue.group
         if group is not None and group.pending.get(entry_id) is not None:

@@ -42,7 +42,7 @@ def change_group(machine: Partition, data: bytes) -> tuple[Reply, tuple[Effect, 
                 assert new_entries is not None, "a read without a window"
                 new_entries.read(step, result)
             elif step.kind == _Step.KIND_ACK_DELETE:
-                effects += _ack_delete(machine, context, step, result)
+                effects += _ack_delete(context, step, result, references.needed_from(change))
             else:
                 _APPLIERS[step.kind](context, step, result)
             if not result.is_postponed:
@@ -124,8 +124,9 @@ def _ack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> Non
 
 
 def _ack_delete(
-    machine: Partition, context: StepContext, step: pb.GroupStep, result: pb.StepResult
+    context: StepContext, step: pb.GroupStep, result: pb.StepResult, needed_from: int
 ) -> tuple[Effect, ...]:
+    machine = context.machine
     pending, queues = context.group.pending, machine.queues
     doomed: dict[int, tuple[int, int]] = {}  # the offset and id, by place in the step
     for place, entry_id in enumerate(ids_of(step.entries)):
@@ -135,7 +136,9 @@ def _ack_delete(
         pending.remove_range(entry.offset, entry.offset + 1)
         context.queue.count_acknowledged(1)
         offset = entry.offset if context.is_stored(entry.offset) else None
-        if step.mode == _Step.MODE_ACKED and references.is_referenced(queues, offset, entry_id):
+        if step.mode == _Step.MODE_ACKED and references.is_referenced(
+            queues, offset, entry_id, needed_from
+        ):
             result.outcomes.append(_STILL_REFERENCED)
             continue
         if step.mode == _Step.MODE_DELETE_REFERENCES:

@@ -21,6 +21,7 @@ _FAILURES = {
     Addition.EXHAUSTED: (
         "ERR The stream has exhausted the last possible ID, unable to add more items"
     ),
+    Addition.UNDECIDED: "TRYAGAIN an open transaction has added this entry or a higher ID",
 }
 
 

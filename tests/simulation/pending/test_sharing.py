@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from node.consume.groups.model import CommittedOffset, MemberClaim
 from node.protocols.amqp import methods
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_commands import prepare_xack
@@ -168,3 +169,39 @@ def test_an_amqp_consumer_shares_a_declared_queue():
         assert await bodies() + await bodies() == [b"2", b"3", b"4"]
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    "removal",
+    [
+        "XACKDEL s g ACKED IDS 3 1 2 3",
+        "XDELEX s ACKED IDS 3 1 2 3",
+        "XTRIM s MAXLEN 0 ACKED",
+        "XTRIM s MINID ~ 4 ACKED",
+        "XADD s MAXLEN 0 ACKED 4 value 4",
+    ],
+)
+@pytest.mark.parametrize("subscriber", ["stream", "queue", "Kafka group", "deleted"])
+def test_acked_spares_what_any_subscriber_has_not_consumed(removal, subscriber):
+    async def scenario(scene):
+        redis, admin = await made_elsewhere(scene), scene.client.admin
+        await redis.fill(3)
+        if subscriber == "Kafka group":
+            offsets = {("default/s", 0): CommittedOffset(1)}
+            context = redis.new_context()
+            assert not await redis.api.groups.commit("k", MemberClaim(), offsets, context)
+        else:
+            kind = "queue" if subscriber == "queue" else "stream"
+            await admin.create_subscription("s", "other", kind=kind, start=1)
+        if subscriber == "deleted":
+            await admin.delete_subscription("s", "other")
+        assert await redis.read("a") == [1, 2, 3]
+        if not removal.startswith("XACKDEL"):
+            await redis("XACK s g 1 2 3")
+        reply, is_needed = await redis(removal), subscriber != "deleted"
+        if "IDS" in removal:
+            assert reply == ([1, 2, 2] if is_needed else [1, 1, 1])
+        left = [one for one in await redis.ids("s") if one != b"4-0"]
+        assert left == ([b"2-0", b"3-0"] if is_needed else [])
+
+    play(scenario)
