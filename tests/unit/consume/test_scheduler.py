@@ -27,7 +27,7 @@ DAY_MS = 86_400_000
 
 def test_a_queue_that_is_never_empty_remembers_what_waits_and_not_what_went() -> None:
     policy = PriorityPolicy()
-    policy.put(1, 0, offset=0)
+    policy.put(1, 0, rank=0)
     for row_id in range(2, 3_000):
         policy.put(row_id, 0, offset=row_id)
         policy.remove(row_id, 0)

@@ -191,9 +191,12 @@ class BacklogIndex:
             row = self._queue.waiting.get(row_id)
             if row is None:
                 self._tracked.pop(row_id, None)
+                self.ready.requeued_at.pop(row_id, None)
             else:
                 if row_id not in self._tracked:
                     self.classifier.track(row_id, row)
+                    if end := self.classifier.requeue_behind(row):
+                        self.ready.requeued_at[row_id] = end
                 self._tracked[row_id] = row
             for policy in self._policies:
                 policy.track(row_id, row)

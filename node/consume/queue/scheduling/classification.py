@@ -113,6 +113,18 @@ class Classifier:
         if len(self._open_rows) > 2 * len(waiting) + _STALE_MAX:
             self._open_rows = {at: n for at, n in self._open_rows.items() if n in waiting}
 
+    def requeue_behind(self, row: Waiting) -> int:
+        """Returns the offset below which records go before a new row, or 0 if it keeps its place.
+
+        Without a retry delay, a record whose lease always expires would starve all newer ones.
+        """
+        settings = self._settings
+        is_immediate = settings.count_every_delivery and not settings.retry_delay_ms
+        if not (is_immediate and row.history.has_just_expired):
+            return 0
+        self.require(end := self._reader.store.machine.stable_offset)  # Rows precede plain records.
+        return end
+
     def scan_ahead(self) -> bool:
         """Searches the backlog for scheduled batches. Returns whether it reached the end."""
         if needs_classification(0, self._settings):

@@ -1,4 +1,4 @@
-"""Orders ready rows by priority, then by offset, without starving low priorities."""
+"""Orders ready rows by priority, then by rank, without starving low priorities."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ class PriorityPolicy:
     row. It is no larger than their average, so old records get at most an eighth of the deliveries.
     """
 
-    __slots__ = ("_heaps", "_is_overtaking", "_offsets", "_overtakes", "_overtaking_records")
+    __slots__ = ("_heaps", "_is_overtaking", "_overtakes", "_overtaking_records", "_ranks")
 
     def __init__(self) -> None:
-        # By priority: the first ready offset of each row, and a heap that may have stale entries.
-        self._offsets: dict[int, dict[int, int]] = {}
+        # By priority: the rank of each row, and a heap that may have stale entries.
+        self._ranks: dict[int, dict[int, int]] = {}
         self._heaps: dict[int, list[tuple[int, int]]] = {}
         self._is_overtaking = False
         self._overtakes = self._overtaking_records = 0
 
     def __bool__(self) -> bool:
-        return bool(self._offsets)
+        return bool(self._ranks)
 
-    def put(self, row_id: int, priority: int, offset: int) -> None:
-        offsets = self._offsets.setdefault(priority, {})
-        if offsets.get(row_id) != offset:
-            offsets[row_id] = offset
+    def put(self, row_id: int, priority: int, rank: int) -> None:
+        ranks = self._ranks.setdefault(priority, {})
+        if ranks.get(row_id) != rank:
+            ranks[row_id] = rank
             heap = self._heaps.setdefault(priority, [])
-            heappush(heap, (offset, row_id))
-            if len(heap) > 2 * len(offsets) + _STALE_MAX:
-                heap[:] = sorted((first, row) for row, first in offsets.items())
+            heappush(heap, (rank, row_id))
+            if len(heap) > 2 * len(ranks) + _STALE_MAX:
+                heap[:] = sorted((first, row) for row, first in ranks.items())
 
     def remove(self, row_id: int, priority: int) -> None:
-        del self._offsets[priority][row_id]
-        if not self._offsets[priority]:
-            del self._offsets[priority], self._heaps[priority]
+        del self._ranks[priority][row_id]
+        if not self._ranks[priority]:
+            del self._ranks[priority], self._heaps[priority]
 
     def next(self) -> tuple[int, int]:
         """Returns the next row and the most records that its lease may have."""
@@ -52,10 +52,10 @@ class PriorityPolicy:
         return oldest[1], self._overtaking_records // OVERTAKES_MAX
 
     def next_strictly(self) -> tuple[int, int | None]:
-        """Returns the most urgent row, and the offset at which another of its priority is due."""
+        """Returns the most urgent row, and the rank of the next one with its priority."""
         priority = max(self._heaps)
         _, row_id = first = self._first(priority)
-        if len(self._offsets[priority]) == 1:
+        if len(self._ranks[priority]) == 1:
             return row_id, None
         heap = self._heaps[priority]
         while self._first(priority) == first:
@@ -73,7 +73,7 @@ class PriorityPolicy:
             self._overtakes = self._overtaking_records = 0
 
     def _first(self, priority: int) -> tuple[int, int]:
-        heap, offsets = self._heaps[priority], self._offsets[priority]
-        while offsets.get(heap[0][1]) != heap[0][0]:
+        heap, ranks = self._heaps[priority], self._ranks[priority]
+        while ranks.get(heap[0][1]) != heap[0][0]:
             heappop(heap)
         return heap[0]

@@ -15,11 +15,15 @@ class ReadyRows:
 
     `records_by_priority` is exact and has no zero counts. If the order `is_strict`, no record
     overtakes one with a higher priority, or an older one with the same priority.
+
+    A row in `requeued_at` comes after all records below that offset. To fit it between two records,
+    a row's rank is twice its first ready offset.
     """
 
     def __init__(self, *, is_strict: bool = False) -> None:
         self._is_strict = is_strict
         self.records_by_priority: dict[int, int] = {}
+        self.requeued_at: dict[int, int] = {}
         self._rows: dict[int, tuple[Waiting, int]] = {}  # each with its ready bits
         self._fairness = TenantFairnessPolicy()
         self._tenants: dict[int, PriorityPolicy] = {}
@@ -50,7 +54,9 @@ class ReadyRows:
         if tenant not in self._tenants:
             self._tenants[tenant] = PriorityPolicy()
             self._fairness.activate(tenant)
-        self._tenants[tenant].put(row_id, priority, row.base_offset + first_bit(bits))
+        end = self.requeued_at.get(row_id)
+        rank = 2 * (row.base_offset + first_bit(bits)) if end is None else 2 * end - 1
+        self._tenants[tenant].put(row_id, priority, rank)
 
     def remove(self, row_id: int) -> None:
         if row_id not in self._rows:
@@ -75,7 +81,7 @@ class ReadyRows:
         if self._is_strict:
             row_id, following = priorities.next_strictly()
             row, bits = self._rows[row_id]
-            bits &= bits if following is None else below(row, following)
+            bits &= bits if following is None else below(row, (following + 1) // 2)
             return row_id, bits, TENANT_RECORDS if len(self._tenants) > 1 else bits.bit_count()
         row_id, records_max = priorities.next()
         if len(self._tenants) > 1:
