@@ -16,6 +16,7 @@ from node.rpc.errors import RequestRefused
 REQUEST_BYTES_MAX = 4 << 20
 UNKNOWN_OPERATION = "Unknown"
 _JSON = "application/x-amz-json-1.0"
+_QUERY_JSON = "application/json"
 _XML = "text/xml; charset=utf-8"
 
 
@@ -31,6 +32,12 @@ class SqsRequest:
     body: bytes
     base_url: str  # Queue URLs begin with this. It has no trailing slash.
     trace_header: str = ""  # The header X-Amzn-Trace-Id.
+    accept: str = ""
+
+    @property
+    def accepts_json(self) -> bool:
+        """Whether a request of the Query protocol asks for JSON instead of XML."""
+        return self.accept.lower().startswith(_QUERY_JSON)
 
     @property
     def is_json(self) -> bool:
@@ -53,6 +60,8 @@ def result_response(request: SqsRequest, operation: str, result: Parameters | No
     request_id = new_uuid()
     if request.is_json:
         content_type, body = _JSON, orjson.dumps(result or {})
+    elif request.accepts_json:
+        content_type, body = _QUERY_JSON, query_format.render_json(operation, result, request_id)
     else:
         content_type, body = _XML, query_format.render(operation, result, request_id)
     headers = {"Content-Type": content_type, "x-amzn-RequestId": request_id}
@@ -72,6 +81,9 @@ def error_response(
         fault = "Sender" if error.is_sender_fault else "Receiver"
         headers["x-amzn-query-error"] = f"{kind.query_code};{fault}"
         body = orjson.dumps({"__type": kind.json_type, "message": error.message})
+    elif request.accepts_json:
+        headers["Content-Type"] = _QUERY_JSON
+        body = orjson.dumps({"Error": query_format.error_members(error), "RequestId": request_id})
     else:
         body = query_format.render_error(error, request_id)
     if error.code == "MethodNotAllowed":

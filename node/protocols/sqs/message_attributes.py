@@ -16,7 +16,7 @@ ATTRIBUTES_MAX = 10
 NAME_LENGTH_MAX = 256
 TRACE_HEADER = "AWSTraceHeader"
 TRACE_HEADER_LENGTH_MAX = 4_096
-_NAME_CHARACTERS = re.compile(r"[A-Za-z0-9_.-]*")
+_NAME_CHARACTERS = re.compile(r"[\w.-]*")
 _NUMBER = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,4})?")
 _NUMBER_LENGTH_MAX = 300
 _DIGITS_MAX = 38
@@ -76,10 +76,7 @@ def name_problem(name: str) -> str:
     if not 0 < len(name) <= NAME_LENGTH_MAX:
         return f"Attribute name must have 1 to {NAME_LENGTH_MAX} characters."
     if not _NAME_CHARACTERS.fullmatch(name):
-        return (
-            "Attribute name can contain A-Z, a-z, 0-9, underscore (_), hyphen (-), and period (.)"
-            " characters."
-        )
+        return "Attribute name can contain letters, digits, underscores, hyphens and periods."
     if name[0] == "." or name[-1] == "." or ".." in name:
         return "Attribute name must not start or end with a period, or have periods in succession."
     if name.lower().startswith(("aws.", "amazon.")):
@@ -133,7 +130,7 @@ def is_number(text: str) -> bool:
 def size_of(attributes: Attributes) -> int:
     """Returns how many bytes the attributes add to the size of their message."""
     return sum(
-        len(name) + len(data_type.encode()) + len(value)
+        len(name.encode()) + len(data_type.encode()) + len(value)
         for name, (data_type, value) in attributes.items()
     )
 

@@ -52,7 +52,7 @@ _FORMAT = b"\x01"
 _DETAILS_AT = len(_FORMAT) + UUID_BYTES
 _BROKER_PREFIX = "quorumq-"
 _LETTER_PREFIX = "quorumq-dead-letter-"
-_HEADER_NAME_LENGTH_MAX = 200
+_HEADER_NAME_BYTES_MAX = 200
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _DOUBLE = struct.Struct(">d")
 
@@ -94,7 +94,7 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
     record = pb.Record(value=message.body, timestamp_ms=sent_at_ms)
     details: dict[str, Any] = {}
     for name, attribute in message.attributes.items():
-        if len(name) > _HEADER_NAME_LENGTH_MAX or name.startswith(_BROKER_PREFIX):
+        if len(name.encode()) > _HEADER_NAME_BYTES_MAX or name.startswith(_BROKER_PREFIX):
             details.setdefault("a", {})[name] = attribute.on_wire()
             continue
         header_type, value, implied_type = _header_of(attribute)

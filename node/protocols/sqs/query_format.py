@@ -1,9 +1,11 @@
-"""Parses requests of the Query protocol, and renders its XML responses."""
+"""Parses requests of the Query protocol, and renders its responses."""
 
 from __future__ import annotations
 
 import re
 from typing import Any
+
+import orjson
 
 from node.protocols.sqs.errors import SqsError, invalid, invalid_value, quoted
 from node.protocols.sqs.shapes import REQUESTS, ListShape, MapShape, Parameters, Shape, Structure
@@ -29,6 +31,7 @@ _MAP_ENTRIES = {
     "MessageAttributes": ("MessageAttribute", "Name"),
     "Tags": ("Tag", "Key"),
 }
+_JSON_NAMES = {"Messages": "messages", "QueueUrls": "queueUrls"}
 
 # The fields of a request as a tree, with one level for each part of their dotted names.
 Fields = dict[str, Any]
@@ -140,14 +143,35 @@ def render(operation: str, result: Parameters | None, request_id: str) -> bytes:
     return "".join(parts).encode()
 
 
-def render_error(error: SqsError, request_id: str) -> bytes:
+def render_json(operation: str, result: Parameters | None, request_id: str) -> bytes:
+    """Renders the response to a request that accepts JSON. It is nested like the XML."""
+    members = {} if result is None else {f"{operation}Result": _as_json("", result)}
+    members["ResponseMetadata"] = {"RequestId": request_id}
+    return orjson.dumps({f"{operation}Response": members})
+
+
+def _as_json(name: str, value: Any) -> Any:
+    if isinstance(value, list):
+        return [_as_json("", item) for item in value]
+    if name in _MAP_ENTRIES:
+        return [{_MAP_ENTRIES[name][1]: key, "Value": item} for key, item in value.items()]
+    if isinstance(value, dict):
+        return {_JSON_NAMES.get(key, key): _as_json(key, item) for key, item in value.items()}
+    return value
+
+
+def error_members(error: SqsError) -> dict[str, str]:
     message = error.message
     if error.code == "QueueDoesNotExist":
         message = "The specified queue does not exist for this wsdl version."
+    fault = "Sender" if error.is_sender_fault else "Receiver"
+    return {"Type": fault, "Code": error.kind.query_code, "Message": message}
+
+
+def render_error(error: SqsError, request_id: str) -> bytes:
+    members = (f"<{name}>{_escaped(text)}</{name}>" for name, text in error_members(error).items())
     return (
-        f"{_DECLARATION}<ErrorResponse {_NAMESPACE}><Error>"
-        f"<Type>{'Sender' if error.is_sender_fault else 'Receiver'}</Type>"
-        f"<Code>{error.kind.query_code}</Code><Message>{_escaped(message)}</Message><Detail/>"
+        f"{_DECLARATION}<ErrorResponse {_NAMESPACE}><Error>{''.join(members)}<Detail/>"
         f"</Error><RequestId>{request_id}</RequestId></ErrorResponse>"
     ).encode()
 

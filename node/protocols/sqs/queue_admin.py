@@ -128,6 +128,8 @@ class QueueAdministration:
         """Returns the attributes with the redrive policy that the subscription has now."""
         config = queue.queue.subscription_config
         if not (config.dead_letter_topic and config.failed_attempts_max):
+            if self._resolver.is_own_target(queue):
+                return queue.attributes | {"RedrivePolicy": queue.stored["RedrivePolicy"]}
             return queue.attributes
         arn = self._resolver.arn_of_topic(config.dead_letter_topic, call)
         policy = RedrivePolicy(arn, config.failed_attempts_max).text()
@@ -180,7 +182,10 @@ class QueueAdministration:
     async def _dead_letter_topic(
         self, name: str, is_fifo: bool, attributes: Mapping[str, str], call: SqsCall
     ) -> str:
-        """Checks the RedrivePolicy, if there is one, and returns the topic of its target."""
+        """Checks the RedrivePolicy, if there is one, and returns the topic of its target.
+
+        A queue that is its own target needs none, because its messages stay where they are.
+        """
         text = attributes.get("RedrivePolicy")
         if not text:
             return ""
@@ -190,14 +195,12 @@ class QueueAdministration:
             reason = "Invalid value for deadLetterTargetArn."
         elif target is None:
             reason = "Dead letter target does not exist."
-        elif target.name == name:
-            reason = "A queue cannot be its own dead-letter queue."
         elif target.is_fifo != is_fifo:
             reason = "Dead-letter queue must be same type of queue as the source."
         elif not self._admits(target, name):
             reason = f"The RedriveAllowPolicy of {target.name} does not allow this source queue."
         else:
-            return target.queue.topic
+            return "" if target.name == name else target.queue.topic
         raise invalid_value("RedrivePolicy", text, reason)
 
     def _admits(self, target: SqsQueue, source_name: str) -> bool:

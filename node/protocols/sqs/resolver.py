@@ -11,6 +11,7 @@ from node.api.names import unescape
 from node.api.queues import Queue, QueueChange
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import SqsError, missing, no_such_queue
+from node.protocols.sqs.queue_attributes import redrive_policy
 from node.protocols.sqs.sqs_queue import SqsQueue
 from node.rpc.errors import RequestRefused
 
@@ -79,7 +80,13 @@ class QueueResolver:
             queue
             for queue in await self.visible(call)
             if queue.subscription_config.dead_letter_topic == target.queue.topic
+            or (queue.name == target.name and self.is_own_target(target))
         ]
+
+    def is_own_target(self, queue: SqsQueue) -> bool:
+        """Returns whether the queue's RedrivePolicy names the queue itself."""
+        text = queue.stored.get("RedrivePolicy")
+        return bool(text and self.name_in(redrive_policy(text).target_arn) == queue.name)
 
     async def update(
         self, queue: SqsQueue, change: Callable[[SqsQueue], QueueChange], call: SqsCall

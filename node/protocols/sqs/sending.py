@@ -53,6 +53,8 @@ class MessageSender:
 
     async def send_message(self, call: SqsCall) -> Parameters:
         queue = await self._resolver.queue_of(call)
+        if queue.is_fifo and "MessageGroupId" not in call.parameters:
+            raise missing("MessageGroupId")
         _check_queue_type(call.parameters, queue)
         outgoing = self._prepare(call.parameters, queue, call)
         if outgoing.size > queue.message_bytes_max:
@@ -142,7 +144,7 @@ def _check_queue_type(entry: Parameters, queue: SqsQueue) -> None:
     if not queue.is_fifo:
         return
     if "MessageGroupId" not in entry:
-        raise missing("MessageGroupId")
+        raise invalid(missing("MessageGroupId").message)
     if "MessageDeduplicationId" not in entry and not queue.deduplicates_content:
         raise invalid(
             "The queue should either have ContentBasedDeduplication enabled or"

@@ -68,8 +68,6 @@ async def test_redrive_policies_are_checked_against_their_target(sqs):
     ):
         with fails("InvalidParameterValue", reason):
             await sqs.create("c", RedrivePolicy=redrive(target, 1))
-    with fails("InvalidParameterValue", "its own"):
-        await sqs.set("dead", RedrivePolicy=redrive("dead", 1))
     assert await sqs.call("ListDeadLetterSourceQueues", "dead") == {"queueUrls": []}
     await sqs.create("a", RedrivePolicy=redrive("dead", 2))
     await sqs.create("a", RedrivePolicy=redrive("dead", "2").replace("us-east-1", "eu-west-1"))
@@ -147,3 +145,20 @@ async def test_a_task_with_a_destination_keeps_its_rate_and_can_be_cancelled(sqs
         await sqs.call("CancelMessageMoveTask", TaskHandle="nonsense")
     moved, left = bodies(await sqs.drain("other")), bodies(await sqs.drain("dead"))
     assert (moved + left, bool(left)) == (list("0123456789"), True)
+
+
+@simulated
+async def test_a_queue_that_is_its_own_dead_letter_queue_keeps_its_messages(sqs):
+    await sqs.create("dead")
+    await sqs.create("jobs", RedrivePolicy=redrive("dead", 1))
+    await sqs.set("jobs", RedrivePolicy=redrive("jobs", 1))
+    await sqs.create("jobs", RedrivePolicy=redrive("jobs", 1))
+    assert (await sqs.attributes("jobs"))["RedrivePolicy"] == redrive("jobs", 1)
+    assert await sqs.call("ListDeadLetterSourceQueues", "jobs") == {"queueUrls": [sqs.url("jobs")]}
+    sent = await sqs.send("jobs", "a")
+    for count in "123":
+        (message,) = await sqs.receive("jobs", VisibilityTimeout=0, WaitTimeSeconds=1)
+        assert message["MessageId"] == sent["MessageId"]
+        assert message["Attributes"]["ApproximateReceiveCount"] == count
+    await sqs.set("jobs", RedrivePolicy="")
+    assert "RedrivePolicy" not in await sqs.attributes("jobs")

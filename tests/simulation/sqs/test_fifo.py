@@ -76,13 +76,11 @@ async def test_messages_of_different_partitions_never_share_an_id(sqs):
 async def test_fifo_parameters_are_checked(sqs):
     await sqs.create(QUEUE, FifoQueue=True, DelaySeconds=5)
     good = {"MessageBody": "a", "MessageGroupId": "g", "MessageDeduplicationId": "d"}
-    for code, change in (
-        ("MissingParameter", {"MessageGroupId": None}),
-        ("InvalidParameterValue", {"MessageDeduplicationId": None}),
-        ("InvalidParameterValue", {"DelaySeconds": 1}),
-    ):
-        with fails(code):
+    for change in ({"MessageGroupId": None}, {"MessageDeduplicationId": None}, {"DelaySeconds": 1}):
+        with fails("InvalidParameterValue"):
             await sqs.batch("SendMessage", QUEUE, [good, good | change])
+    with fails("MissingParameter"):
+        await sqs.call("SendMessage", QUEUE, **good | {"MessageGroupId": None})
     for group in ("", "a b", "a" * 129):
         with fails("InvalidParameterValue", "MessageGroupId"):
             await sqs.call("SendMessage", QUEUE, **good | {"MessageGroupId": group})

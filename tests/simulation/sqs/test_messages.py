@@ -330,3 +330,16 @@ async def test_the_query_protocol_works_on_the_path_of_a_queue(sqs):
     assert await sqs.counts("jobs") == (0, 0, 0)
     lost = await ask("GET", f"/{ACCOUNT}/lost", Action="PurgeQueue")
     assert lost.findtext(".//{*}Code") == "AWS.SimpleQueueService.NonExistentQueue"
+
+
+@simulated
+async def test_attribute_names_may_have_any_letters(sqs):
+    await sqs.create("names")
+    value = {"DataType": "String", "StringValue": "v"}
+    attributes = dict.fromkeys(("größe.1", "名" * 256), value)
+    sent = await sqs.send("names", "a", MessageAttributes=attributes)
+    (message,) = await sqs.receive("names")
+    assert message["MessageAttributes"] == attributes
+    assert message["MD5OfMessageAttributes"] == sent["MD5OfMessageAttributes"]
+    with fails("InvalidParameterValue", "can contain letters"):
+        await sqs.send("names", "a", MessageAttributes={"a§": value})

@@ -199,3 +199,20 @@ def test_results_are_rendered_with_the_names_of_the_query_protocol(operation, re
     assert f'2012-11-05/">{expected}<ResponseMetadata>' in response.body.decode()
     request_id = ElementTree.fromstring(response.body).findtext(".//{*}RequestId")
     assert request_id == response.headers["x-amzn-RequestId"]
+
+
+def test_a_query_request_that_accepts_json_gets_it():
+    request = query_request()
+    request.accept = "application/json, text/plain, */*"
+    result = {"Messages": [{"Body": "<a>", "Attributes": {"SenderId": "me"}}]}
+    response = result_response(request, "ReceiveMessage", result)
+    assert response.headers["Content-Type"] == "application/json"
+    messages = [{"Body": "<a>", "Attributes": [{"Name": "SenderId", "Value": "me"}]}]
+    assert json.loads(response.body) == {
+        "ReceiveMessageResponse": {
+            "ReceiveMessageResult": {"messages": messages},
+            "ResponseMetadata": {"RequestId": response.headers["x-amzn-RequestId"]},
+        }
+    }
+    error = json.loads(error_response(request, SqsError("InvalidAction", "no")).body)["Error"]
+    assert error == {"Type": "Sender", "Code": "InvalidAction", "Message": "no"}
