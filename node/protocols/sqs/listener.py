@@ -188,6 +188,7 @@ class SqsServer(HttpServer):
             body,
             f"https://{host}" if is_https else f"http://{host}",
             headers.get("X-Amzn-Trace-Id", ""),
+            headers.get("Accept", ""),
         )
 
 

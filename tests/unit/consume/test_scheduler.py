@@ -29,7 +29,7 @@ def test_a_queue_that_is_never_empty_remembers_what_waits_and_not_what_went() ->
     policy = PriorityPolicy()
     policy.put(1, 0, rank=0)
     for row_id in range(2, 3_000):
-        policy.put(row_id, 0, offset=row_id)
+        policy.put(row_id, 0, rank=row_id)
         policy.remove(row_id, 0)
     assert policy.next()[0] == 1
     assert len(policy._heaps[0]) < 100
