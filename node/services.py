@@ -150,7 +150,6 @@ class Services:
             reading=self._reading,
             disk=disk,
         )
-        self._exporter = BackupExporter(cluster, router, access, self._tasks)
         self._importer = BackupImporter(cluster, router, access, disk)
         self._audit = AuditLog(options.security.audit_file, cluster.me.parent_id or cluster.node_id)
         self._objects = ObjectStore(router, access, cluster.platform.random)
@@ -160,6 +159,7 @@ class Services:
         admin = self._admin(cluster, router, access, disk, counters, options)
         self._connect_queues(cluster, router, counters, admin, spill_files)
         self._transactions = self._new_transactions(cluster, router, admin, counters)
+        self._exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
         leader = EntryLeader(router, self._producing, cluster.platform.engine, disk, counters)
         self._entries = EntryService(router, leader, cluster.platform.random, self._tasks)
         self.api = self._api(cluster, router, access, disk, counters, admin, options.security)
@@ -227,6 +227,7 @@ class Services:
             produce=self._producing,
             positions=self._consuming.positions,
             copies=self._routing.copies,
+            prepared=self._transient.prepared,
             refused=self._refused_copies,
             counters=counters,
             tasks=self._tasks,
@@ -391,7 +392,7 @@ class Services:
     ) -> AdminService:
         find_queue, random = self._consuming.dispatchers.queue_leader, cluster.platform.random
         self._stream_groups = GroupService(router, access, find_queue, random, self._tasks)
-        return AdminService(
+        admin = AdminService(
             cluster,
             router,
             access,
@@ -404,6 +405,7 @@ class Services:
             counters=counters,
             tasks=self._tasks,
         )
+        return admin
 
     def handlers(
         self, origin_of: OriginOf = direct_origin, client_of: ClientOf = unlisted_client

@@ -15,7 +15,6 @@ from node.backup.errors import BackupDamaged
 from node.backup.locks import locked
 from node.backup.manifest import Manifest, TopicFiles
 from node.backup.partition_copy import Destination
-from node.backup.schedules import rewind_schedules
 from node.backup.store import BackupStore
 from node.backup.transfer import Pace, TransferProgress
 from node.v1 import backup_pb2 as pb
@@ -44,7 +43,6 @@ class BackupCreation:
         async with locked(self._store, "create") as lock:
             await self._destination.load()
             last = await self._cut.copy(first)
-            rewind_schedules(last.rows, first.rows)
             rows = inventory.kept_rows(last.rows)
             rows.inventory.CopyFrom(inventory.take_inventory(first.rows, last.rows))
             began_at = datetime.fromtimestamp(began_at_ms // 1000, UTC)

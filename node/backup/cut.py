@@ -15,6 +15,9 @@ transaction has ended anywhere, the rounds therefore run while the coordinators 
 capture is then current if it was taken during that hold, or if no transaction has ended in its
 partition since. Any other transaction is open or unknown in all captures, and a restore aborts it.
 A dead letter can reveal a transaction too, so letters outdate the captures that lack any commit.
+
+The schedules that a transaction creates are in the catalog, so a cluster with schedules also holds
+commits. A reading of the catalog during the hold then agrees with the captures.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from node.backup.calls import BackupCalls, ClusterCatalog, PartitionId, places_o
 from node.backup.commit_hold import CommitHold
 from node.backup.errors import BackupFailed
 from node.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
+from node.backup.schedules import EarliestSchedules
 from node.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress, for_each
 from node.backup.unnumbered_letters import UnnumberedLetters
 from node.v1 import backup_pb2 as pb
@@ -65,10 +69,12 @@ class ConsistentCut:
         self._held: dict[PartitionId, None] = {}
         self._holding = asyncio.Lock()  # A renewal must not overtake the release.
         self._commits = CommitHold(calls)
+        self._schedules = EarliestSchedules()
         self._since_commit_hold: set[PartitionId] = set()  # These were captured after it began.
 
     async def copy(self, first: ClusterCatalog) -> ClusterCatalog:
         """Returns the catalog that the copies agree with. Raises BackupFailed, QuorumqError."""
+        self._schedules.note(first.rows)
         await self._unnumbered.possible_receivers(first.rows)
         await self._copy_whole("copying", places_of(first.rows.topics))
         try:
@@ -84,23 +90,29 @@ class ConsistentCut:
                     await self._commits.end()
                     await self._release_holds()
                     await for_each(list(self._open.values()), PartitionCopy.release, CALLS_AT_ONCE)
+        # The inventory compares the two, and must not report a pending schedule as deleted.
+        for rows in (first.rows, catalog.rows):
+            self._schedules.apply_to(rows)
         return catalog
 
     def _new_copy(self, place: PartitionId) -> PartitionCopy:
         return PartitionCopy(self._calls, self._destination, self._pace, place.message())
 
     async def _converge(self) -> ClusterCatalog:
-        has_transactions = False
+        has_transactions = self._schedules.has_seen_any
         for number in range(_ROUNDS_MAX):
             has_transactions = has_transactions or self._has_transactions()
             if has_transactions and not self._commits.is_held:
                 self._since_commit_hold.clear()
                 await self._commits.begin()
             catalog = await self._calls.steady_catalog()
+            self._schedules.note(catalog.rows)
             places = places_of(catalog.rows.topics)
             suspects = await self._unnumbered.possible_receivers(catalog.rows)
             found = await self._inspect(places)
-            if not has_transactions and any(now.last_transaction for now in found.values()):
+            if not has_transactions and (
+                self._schedules.has_seen_any or any(now.last_transaction for now in found.values())
+            ):
                 has_transactions = True  # The captures may hold one of its dead letters.
                 continue
             outdated = {

@@ -2,34 +2,39 @@
 
 from __future__ import annotations
 
-from google.protobuf.message import DecodeError
-
 from node.metadata.objects.model import SCHEDULE_KIND
+from node.metadata.objects.schedule_sessions import awaited_session
 from node.v1.backup_pb2 import BackupCatalog
-from node.v1.schedules_pb2 import StoredSchedule
+from node.v1.objects_pb2 import StoredObject
 
 
-def rewind_schedules(last: BackupCatalog, first: BackupCatalog) -> None:
-    """Gives the last catalog the schedules of the first, besides those that are new.
+class EarliestSchedules:
+    """Keeps each schedule as it was when a reading of the catalog first showed it in effect.
 
-    The partitions were copied in between. With its later progress, a restored schedule would never
-    publish the occurrences that followed the copy of its target. One that was pending counts as
-    new, because a restored cluster cannot learn that its transaction has committed.
+    Partitions are captured between the readings. With its later progress, a restored schedule would
+    never publish the occurrences that followed the capture of its target. A pending schedule is
+    left out, like the rest of its transaction: the nodes export it as pending only if that
+    transaction has not committed.
     """
-    rows = {(row.kind, row.name): row for row in last.objects}
-    for row in first.objects:
-        later = rows.get((row.kind, row.name))
-        is_same = later is None or later.number == row.number
-        if row.kind == SCHEDULE_KIND and is_same and not _is_pending(row.value):
-            rows[row.kind, row.name] = row
-    ordered = sorted(rows.values(), key=lambda row: row.number)
-    objects = BackupCatalog(objects=ordered).objects  # a copy, which outlives the deletion
-    del last.objects[:]
-    last.objects.extend(objects)
 
+    def __init__(self) -> None:
+        self.has_seen_any = False
+        self._rows: dict[str, StoredObject] = {}
 
-def _is_pending(value: bytes) -> bool:
-    try:
-        return bool(StoredSchedule.FromString(value).awaited_session)
-    except DecodeError:
-        return False
+    def note(self, catalog: BackupCatalog) -> None:
+        for row in catalog.objects:
+            if row.kind != SCHEDULE_KIND:
+                continue
+            self.has_seen_any = True
+            known = self._rows.get(row.name)
+            if (known is None or known.number != row.number) and not awaited_session(row.value):
+                self._rows[row.name] = kept = StoredObject()
+                kept.CopyFrom(row)
+
+    def apply_to(self, catalog: BackupCatalog) -> None:
+        """Replaces the catalog's schedules."""
+        others = [row for row in catalog.objects if row.kind != SCHEDULE_KIND]
+        ordered = sorted((*others, *self._rows.values()), key=lambda row: row.number)
+        objects = BackupCatalog(objects=ordered).objects  # a copy, which outlives the deletion
+        del catalog.objects[:]
+        catalog.objects.extend(objects)

@@ -133,6 +133,7 @@ class CopySequence:
     """Keeps the submissions of one caller in order while they wait for the work budget.
 
     The copies that a queue refuses fail their messages, unless the caller `ignores_subscribers`.
+    With a `transaction`, the copies for transient queues are only prepared.
     """
 
     def __init__(
@@ -141,7 +142,9 @@ class CopySequence:
         *,
         ignores_subscribers: bool = False,
         on_refusal: RefusalListener | None = None,
+        transaction: bytes = b"",
     ) -> None:
+        self.transaction = transaction
         self.on_refusal = on_refusal
         self.last_topics: list[Topic] = []  # got copies of the latest submission
         self.ignores_subscribers = ignores_subscribers
@@ -245,7 +248,8 @@ class CopySender:
                 completion.unanswered += 1
                 enqueued = partial(self._enqueued, completion, target, place)
                 is_delayed = route.delayed and target.storage_id in route.delayed
-                self._transient.submit(target, delayed[place] if is_delayed else data, enqueued)
+                copy = delayed[place] if is_delayed else data
+                self._transient.submit(target, copy, enqueued, completion.sequence.transaction)
                 if route.extra_copies:
                     yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
             extra_bytes += route.extra_copies * (len(data) + COPY_BYTES)
@@ -271,14 +275,16 @@ class CopySender:
                 ]
                 submit(topic, records, done=stored, has_dedup_ids=has_ids, fan_out=fan_out)
 
-    async def store(self, messages: Sequence[RoutedMessage], deadline: Deadline) -> Failures:
+    async def store(
+        self, messages: Sequence[RoutedMessage], deadline: Deadline, transaction: bytes = b""
+    ) -> Failures:
         """Waits for room, sends the messages and returns their results."""
         try:
             async with asyncio.timeout_at(deadline.at):
                 await self.room(self.topics_of(messages))
         except TimeoutError:
             raise no_room() from None
-        sequence = CopySequence(self._work)
+        sequence = CopySequence(self._work, transaction=transaction)
         return await answered(
             messages,
             lambda part, done: self.send(sequence, part, [None] * len(part), deadline.at, done),

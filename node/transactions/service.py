@@ -10,6 +10,7 @@ from node.metadata.topics.producer_ids import ProducerIds
 from node.observability.counters import NodeCounters
 from node.produce.service import ProduceService
 from node.queues.refused_copies import RefusedCopies
+from node.queues.transient.prepared import PreparedCopies
 from node.read.positions import PositionService
 from node.routing.copies import CopySender
 from node.transactions.attempts import RunningAttempts
@@ -38,6 +39,7 @@ class TransactionService:
         produce: ProduceService,
         positions: PositionService,
         copies: CopySender,
+        prepared: PreparedCopies,
         refused: RefusedCopies,
         counters: NodeCounters,
         tasks: TaskGroup,
@@ -62,7 +64,7 @@ class TransactionService:
             attempts=attempts,
             planner=StepPlanner(router, access, positions, refused, random),
             produce=produce,
-            transient=TransientCopies(coordinators, copies, tasks),
+            transient=TransientCopies(router.catalog, coordinators, copies, prepared, tasks),
             counters=counters,
             tasks=tasks,
         )

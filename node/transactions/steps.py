@@ -14,7 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from cluster import features
 from cluster.tasks import TaskGroup
+from node.metadata.objects.schedule_sessions import may_be_awaited
 from node.metadata.partition_router import PartitionRouter
 from node.observability.counters import NodeCounters
 from node.partition.commands import TransactionRef
@@ -106,6 +108,10 @@ class StepRunner:
         for batch in planned:
             work.add(batch)
         commits = step.end == pb.TRANSACTION_END_COMMIT
+        # A backup reads schedules from the catalog, so even one command must wait for its hold.
+        has_schedules = may_be_awaited(caller.key)
+        version = self._router.catalog.counters.machine_version
+        command.always_obeys_holds = has_schedules and version >= features.HELD_SCHEDULES
         begin = own.BeginStep(
             step=step.step,
             timeout_ms=step.timeout_ms or TIMEOUT_MS,
@@ -113,7 +119,7 @@ class StepRunner:
             step_bytes=work.size,
             commits=commits,
             is_empty=not (work.partitions or work.transient),
-            is_delegated=commits and not step.step and work.is_one_command,
+            is_delegated=commits and not step.step and work.is_one_command and not has_schedules,
             node_id=self._router.node_id,
         )
         command.begin_step.CopyFrom(begin)
@@ -149,7 +155,7 @@ class StepRunner:
         for route, _, _ in messages:
             if not route.is_routed:
                 self._counters.unroutable_messages += 1
-            elif not route.targets:  # A message for an exclusive queue counts when it is released.
+            elif not route.targets:  # A message for an exclusive queue counts when it is sent.
                 self._counters.routed_messages += 1
 
     async def _run(
@@ -161,7 +167,7 @@ class StepRunner:
                 if reply.verdict == rows.RUN:
                     patience = Deadline(max(HOLD_S, deadline.left_s()))
                     return await self._execute(command, reply.transaction, work, patience)
-            await self._conclude(reply.transaction)
+            await self._conclude(command, reply.transaction)
             return _result(reply.transaction)
         except Exception as error:  # The caller may have left, and `refused_of` logs any bug.
             return refused_of(error).error
@@ -175,13 +181,16 @@ class StepRunner:
     ) -> own.CoordinatedTransaction | errors.Error:
         numbers = itertools.count(command.begin_step.step << 32)
         attempt = _Attempt(command, ref_of(command.key, transaction), deadline, numbers)
-        self._transient.hold(transaction, work.transient)
         try:
+            await self._transient.prepare(command, work.transient, deadline)
             await self._write_all(attempt, work)
         except Exception as error:
             attempt.failure = attempt.failure or refused_of(error)
         report = own.CoordinatorCommand(
-            key=command.key, attempt=command.attempt, client=command.client
+            key=command.key,
+            attempt=command.attempt,
+            client=command.client,
+            always_obeys_holds=command.always_obeys_holds,
         )
         try:
             if attempt.has_committed:
@@ -198,15 +207,17 @@ class StepRunner:
                 transaction.state = outcome.state
                 transaction.abort_cause = outcome.abort_cause
                 transaction.abort_message = outcome.abort_message
-            await self._conclude(transaction)
+            await self._conclude(command, transaction)
         finally:
-            self._transient.watch(transaction, command)
+            self._transient.watch(command)
         return _result(transaction, attempt.failure)
 
-    async def _conclude(self, transaction: own.CoordinatedTransaction) -> None:
+    async def _conclude(
+        self, command: own.CoordinatorCommand, transaction: own.CoordinatedTransaction
+    ) -> None:
         if transaction.state != rows.OPEN:
             is_committed = transaction.state in rows.COMMITS
-            await self._transient.release(transaction, is_committed=is_committed)
+            await self._transient.release(command, is_committed=is_committed)
 
     async def _report(
         self, report: own.CoordinatorCommand, deadline: Deadline

@@ -17,7 +17,8 @@ from node.backup.service.places import group_of
 from node.entries.index import row_ids
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.objects.model import StoredObject
+from node.metadata.objects.model import SCHEDULE_KIND, StoredObject
+from node.metadata.objects.schedule_sessions import awaited_session
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing.model import StoredBinding, StoredExchange
 from node.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
@@ -28,8 +29,12 @@ from node.replica.local import LocalReplica
 from node.replica.store import row_bytes, row_columns, row_features, stored_batch
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import bad_request
+from node.rpc.fan_out import ask_each
+from node.schedules.pending import outcome_of
 from node.storage.record_index import RecordRow
+from node.transactions.service import TransactionService
 from node.v1 import backup_pb2 as pb
+from node.v1.schedules_pb2 import StoredSchedule
 from quorumq.channel import N, WireMessage
 
 PAGE_BYTES = 1 << 20
@@ -65,8 +70,14 @@ class BackupExporter:
     caller sets the pace and a node buffers nothing."""
 
     def __init__(
-        self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess, tasks: TaskGroup
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        transactions: TransactionService,
+        tasks: TaskGroup,
     ) -> None:
+        self._transactions = transactions
         self._router = router
         self._access = access
         self._captures = Captures(cluster, tasks)
@@ -109,7 +120,27 @@ class BackupExporter:
                 break
         if response.next_after == max(rows, default=0):
             response.next_after = 0
+        await self._conclude_schedules(response.rows, Deadline.of(call))
         return response
+
+    async def _conclude_schedules(self, rows: pb.BackupCatalog, deadline: Deadline) -> None:
+        """Puts the pending schedules of committed transactions into effect in the exported rows,
+        because a restored cluster cannot ask for the outcome."""
+        sessions = [
+            (row, key)
+            for row in rows.objects
+            if row.kind == SCHEDULE_KIND and (key := awaited_session(row.value))
+        ]
+
+        async def look_up(key: str) -> tuple[str, bool | None]:
+            return key, await outcome_of(self._transactions, key, deadline, aborts=False)
+
+        is_committed = dict(await ask_each(list({key: None for _, key in sessions}), look_up))
+        for row, key in sessions:
+            if is_committed[key]:
+                stored = StoredSchedule.FromString(row.value)
+                stored.awaited_session = ""
+                row.value = stored.SerializeToString()
 
     def _routed(
         self,

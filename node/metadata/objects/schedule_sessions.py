@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from google.protobuf.message import DecodeError
 
 from node.metadata.objects.model import SCHEDULE_KIND, StoredObject
@@ -37,8 +35,12 @@ def may_be_awaited(key: str) -> bool:
 
 def awaited_sessions(catalog: TopicTables) -> set[str]:
     """Returns the keys of the sessions that pending schedules name."""
-    keys = set()
-    for row in catalog.objects_of(SCHEDULE_KIND):
-        with suppress(DecodeError):  # A restore can store an unchecked value.
-            keys.add(StoredSchedule.FromString(row.value).awaited_session)
-    return keys
+    return {awaited_session(row.value) for row in catalog.objects_of(SCHEDULE_KIND)}
+
+
+def awaited_session(value: bytes) -> str:
+    """Returns the key of the session that a stored schedule awaits, or "" if it is in effect."""
+    try:
+        return StoredSchedule.FromString(value).awaited_session
+    except DecodeError:  # A restore can store an unchecked value.
+        return ""

@@ -42,7 +42,7 @@ def begin_step(
     if transaction.running_attempt not in (0, command.attempt):
         return reply(row, WAIT)  # That attempt reports, or the leader finds it dead.
     if step.is_empty:
-        return _complete(row, step.commits, now)
+        return _complete(row, command, step.commits, now)
     try:
         _start(transaction, command, now)
     except Refusal as refusal:
@@ -58,7 +58,7 @@ def complete_step(
         return _past(row, command) or _forgotten()
     if row.transaction.running_attempt != command.attempt:
         return _outcome(row)
-    return _complete(row, command.complete_step.commits, now)
+    return _complete(row, command, command.complete_step.commits, now)
 
 
 def abort(
@@ -127,9 +127,11 @@ def _start(
     rows.enlist(transaction, step.participants)
 
 
-def _complete(row: own.CoordinatorRow, commits: bool, now: Circumstances) -> own.CoordinatorReply:
+def _complete(
+    row: own.CoordinatorRow, command: own.CoordinatorCommand, commits: bool, now: Circumstances
+) -> own.CoordinatorReply:
     transaction = row.transaction
-    if commits and now.holds_commits and transaction.participants:
+    if commits and now.holds_commits and (transaction.participants or command.always_obeys_holds):
         return reply(row, WAIT)
     transaction.steps += 1
     transaction.running_attempt, transaction.is_delegated = 0, False

@@ -276,8 +276,10 @@ class ChannelPublishing:
         if acks or not self._publisher.is_atomic(messages):
             transactions = self._api.transactions
             await transactions.commit_buffered(self._publisher, messages, acks, new_context())
-        elif refusals := _own_refusals(await self._publisher.store(messages)):
-            raise refusals[0]
+        elif (refused := (await self._publisher.store(messages))[0]) is not None and (
+            messages[0].route.targets or not isinstance(refused, RefusedByAll)
+        ):
+            raise refused
 
     async def _commit_in_parts(self, messages: list[RoutedMessage], returned: bytes) -> None:
         """Serves clusters below features.TRANSACTIONS. The messages are stored before the

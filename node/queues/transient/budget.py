@@ -30,16 +30,16 @@ class TransientBudget:
         self._node_bytes_max = node_bytes_max
         self._queue_bytes_max = queue_bytes_max
 
-    def take(self, size: int, queue_bytes: int) -> bool:
-        """Charges `size` for a queue that holds `queue_bytes`, and returns whether it fits."""
+    def fits(self, size: int, queue_bytes: int) -> bool:
+        """Returns whether a queue that holds `queue_bytes` may take `size` more."""
         reserve = 0 if queue_bytes < _SMALL_QUEUE_BYTES else self._node_bytes_max // 4
-        if (
-            queue_bytes + size > self._queue_bytes_max
-            or self._counters.transient_bytes_now + size + reserve > self._node_bytes_max
-        ):
-            return False
+        return (
+            queue_bytes + size <= self._queue_bytes_max
+            and self._counters.transient_bytes_now + size + reserve <= self._node_bytes_max
+        )
+
+    def charge(self, size: int) -> None:
         self._counters.transient_bytes_now += size
-        return True
 
     def release(self, size: int) -> None:
         self._counters.transient_bytes_now -= size

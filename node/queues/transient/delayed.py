@@ -15,18 +15,18 @@ class DelayedMessages:
 
     __slots__ = ("_arrivals", "_heap", "_release", "_timer")
 
-    def __init__(self, release: Callable[[bytes], None]) -> None:
+    def __init__(self, release: Callable[[bytes, bool], None]) -> None:
         self._release = release
-        self._heap: list[tuple[float, int, bytes]] = []
+        self._heap: list[tuple[float, int, bytes, bool]] = []
         self._arrivals = count()
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._heap)
 
-    def add(self, data: bytes, due_at: float) -> None:
-        """`due_at` is in the loop's time."""
-        entry = due_at, next(self._arrivals), data
+    def add(self, data: bytes, due_at: float, is_committed: bool) -> None:
+        """`due_at` is in the loop's time. `release` also gets `is_committed`."""
+        entry = due_at, next(self._arrivals), data, is_committed
         heapq.heappush(self._heap, entry)
         if self._heap[0] is entry:
             self._schedule()
@@ -49,5 +49,5 @@ class DelayedMessages:
         for _ in range(_RELEASES_PER_TURN):
             if not self._heap or self._heap[0][0] > now:
                 break
-            self._release(heapq.heappop(self._heap)[2])
+            self._release(*heapq.heappop(self._heap)[2:])
         self._schedule()

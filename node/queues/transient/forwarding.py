@@ -27,13 +27,15 @@ _SENDERS_MAX = 1_000
 
 # It gets None if the message is enqueued or its queue no longer exists.
 Completion = Callable[[RequestRefused | None], None]
-Enqueue = Callable[[bytes, bytes], RequestRefused | None]
+# It gets a queue's token, a serialized record, and the record's transaction if it has one.
+Enqueue = Callable[[bytes, bytes, bytes], RequestRefused | None]
 
 
 @dataclass(slots=True, eq=False)
 class _ForwardedCopy:
     target: TransientTarget
     data: bytes
+    transaction: bytes
     done: Completion | None  # None once it has been called
     give_up_at: float
     size: int
@@ -77,10 +79,12 @@ class TransientLink:
             self._attempt_ended.clear()
             await self._attempt_ended.wait()
 
-    def submit(self, target: TransientTarget, data: bytes, done: Completion) -> None:
+    def submit(
+        self, target: TransientTarget, data: bytes, done: Completion, transaction: bytes = b""
+    ) -> None:
         is_shared = bool(self._waiting) and data is self._waiting[-1].data
         size = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(data))
-        copy = _ForwardedCopy(target, data, done, self._loop.time() + HOLD_S, size)
+        copy = _ForwardedCopy(target, data, transaction, done, self._loop.time() + HOLD_S, size)
         self.used_bytes += copy.size
         if self.used_bytes > LINK_BYTES_MAX:
             text = f"too many messages are on their way to node {self._node_id}"
@@ -147,12 +151,12 @@ class TransientLink:
     def _request(self, batch: list[_ForwardedCopy]) -> pb.TransientForwardRequest:
         self._sequence += 1
         request = pb.TransientForwardRequest(sender_token=self._token, sequence=self._sequence)
-        previous = None
+        previous = transaction = None
         for copy in batch:
-            if copy.data is not previous:
-                tokens = request.messages.add(record=copy.data).tokens
+            if copy.data is not previous or copy.transaction != transaction:
+                previous, transaction = copy.data, copy.transaction
+                tokens = request.messages.add(record=previous, transaction=transaction).tokens
             tokens.append(copy.target.token)
-            previous = copy.data
         return request
 
     def _abandon(self, copies: Iterable[_ForwardedCopy], error: PeerError) -> None:
@@ -201,9 +205,9 @@ class ForwardingReceiver:
             return latest[1]
         response, position = pb.TransientForwardResponse(), 0
         for message in request.messages:
-            data = message.record
+            data, transaction = message.record, message.transaction
             for token in message.tokens:
-                if (refused := self._enqueue(token, data)) is not None:
+                if (refused := self._enqueue(token, data, transaction)) is not None:
                     response.refusals[position].CopyFrom(refused.error)
                 position += 1
         self._latest.pop(request.sender_token, None)

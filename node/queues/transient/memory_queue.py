@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from node.consume.push.rotation import ReceiverRotation
 from node.consume.push.source import (
@@ -60,6 +60,14 @@ class InMemoryQueueHost(Protocol):
         """Waits briefly until no node routes to the queues that have ended."""
 
 
+class Reservation(NamedTuple):
+    """Describes the room that one message of an open transaction will take."""
+
+    length: int
+    body_bytes: int
+    size: int
+
+
 class InMemoryQueue:
     """Implements `MessageSource`, and delivers synchronously whenever a consumer has room.
 
@@ -95,6 +103,7 @@ class InMemoryQueue:
         self._length_max = config.length_max if config.HasField("length_max") else inf
         self._bytes_max = config.length_bytes_max if config.HasField("length_bytes_max") else inf
         self._rejects_overflow = config.overflow in _REJECTING
+        self._reserved_length = self._reserved_body_bytes = self._reserved_size = 0
         self._expiry: asyncio.TimerHandle | None = None
         self._expiry_at = inf
         self._idle: asyncio.TimerHandle | None = None
@@ -115,17 +124,51 @@ class InMemoryQueue:
     def is_spilling(self) -> bool:
         return bool(self._spilled.pages)
 
-    def put(self, data: bytes) -> RequestRefused | None:
-        """Enqueues a serialized record, or returns why the queue refuses it."""
+    def reserve(self, data: bytes, *, is_alone: bool) -> Reservation | RequestRefused:
+        """Makes room for a message of an open transaction, or returns why there is none.
+
+        `is_alone` means that no other transaction has a reservation in this queue.
+        """
+        record, host = Record.FromString(data), self._host
+        if self._is_wanted is not None and not self._is_wanted(record):
+            return Reservation(0, 0, 0)
+        size, refused = len(data) + MESSAGE_OVERHEAD_BYTES, None
+        body_bytes = 0 if self._bytes_max == inf else len(record.value)
+        if self._rejects_overflow and self._is_full(body_bytes):
+            # As in `put`, messages that go straight to a consumer do not count.
+            is_awaited = is_alone and not self._ready and self._consumers.room(1, 1)
+            refused = None if is_awaited else self._full()
+        total = self._reserved_size + size
+        if refused is None and not host.budget.fits(total, self.used_bytes):
+            is_delayed = record.delay_ms > 0
+            refused = self._no_memory() if is_delayed else host.spill.refusal(self._spilled, total)
+        if refused is not None:
+            host.counters.transient_refused_messages += 1
+            return refused
+        self._reserved_length += 1
+        self._reserved_body_bytes += body_bytes
+        self._reserved_size += size
+        return Reservation(1, body_bytes, size)
+
+    def unreserve(self, reservation: Reservation) -> None:
+        self._reserved_length -= reservation.length
+        self._reserved_body_bytes -= reservation.body_bytes
+        self._reserved_size -= reservation.size
+
+    def put(self, data: bytes, *, is_committed: bool = False) -> RequestRefused | None:
+        """Enqueues a serialized record, or returns why the queue refuses it.
+
+        A committed message has had a reservation, and is accepted even if its room is gone.
+        """
         now, record = self._loop.time(), Record.FromString(data)
         if self._is_wanted is not None and not self._is_wanted(record):
             return None
         if record.delay_ms > 0:
-            return self._delay(data, now + record.delay_ms / 1000)
+            return self._delay(data, now + record.delay_ms / 1000, is_committed)
         body_bytes = 0 if self._bytes_max == inf else len(record.value)
         receiver = None
         # A message that goes straight to a consumer never counts towards the length.
-        is_over = self._rejects_overflow and self._is_over(1, body_bytes)
+        is_over = self._rejects_overflow and not is_committed and self._is_full(body_bytes)
         if is_over and (self._ready or (receiver := self._consumers.next()) is None):
             return self._refuse_overflow(record)
         # A record cannot have a TTL of 0, so 1 stands for it.
@@ -135,8 +178,10 @@ class InMemoryQueue:
             data, self._ready.next_place(priority), body_bytes, now + ttl_ms / 1000
         )
         size = len(data) + MESSAGE_OVERHEAD_BYTES
-        if self._host.budget.take(size, self.used_bytes):
-            self.used_bytes += size
+        if self._host.budget.fits(size, self.used_bytes) or (
+            is_committed and self._host.spill.refusal(self._spilled, size) is not None
+        ):
+            self._charge(size)
         elif (refused := self._spill(message, priority)) is not None:
             self._host.counters.transient_refused_messages += 1
             return refused
@@ -316,17 +361,24 @@ class InMemoryQueue:
         if self.is_closed and not self.target.is_mailbox:
             await self._host.await_removals()
 
-    def _delay(self, data: bytes, due_at: float) -> RequestRefused | None:
-        size = len(data) + MESSAGE_OVERHEAD_BYTES
-        if not self._host.budget.take(size, self.used_bytes):
-            self._host.counters.transient_refused_messages += 1
-            text = f"queue {self.name} has no memory for another delayed message"
-            return RequestRefused("QUOTA", text, limit=("transient_delayed_bytes", QUEUE_BYTES_MAX))
+    def _charge(self, size: int) -> None:
+        self._host.budget.charge(size)
         self.used_bytes += size
-        self._delayed.add(data, due_at)
+
+    def _delay(self, data: bytes, due_at: float, is_committed: bool) -> RequestRefused | None:
+        size = len(data) + MESSAGE_OVERHEAD_BYTES
+        if not (is_committed or self._host.budget.fits(size, self.used_bytes)):
+            self._host.counters.transient_refused_messages += 1
+            return self._no_memory()
+        self._charge(size)
+        self._delayed.add(data, due_at, is_committed)
         return None
 
-    def _put_due(self, data: bytes) -> None:
+    def _no_memory(self) -> RequestRefused:
+        text = f"queue {self.name} has no memory for another delayed message"
+        return RequestRefused("QUOTA", text, limit=("transient_delayed_bytes", QUEUE_BYTES_MAX))
+
+    def _put_due(self, data: bytes, is_committed: bool) -> None:
         """Enqueues a delayed message as if it arrived now, so the queue may still refuse it."""
         size = len(data) + MESSAGE_OVERHEAD_BYTES
         self.used_bytes -= size
@@ -335,7 +387,7 @@ class InMemoryQueue:
         if record.ttl_ms:
             record.ttl_ms = max(1, record.ttl_ms - record.delay_ms)
         record.ClearField("due")
-        self.put(record.SerializeToString())
+        self.put(record.SerializeToString(), is_committed=is_committed)
 
     def _spill(self, message: HeldMessage, priority: int) -> RequestRefused | None:
         entry = message.data, message.body_bytes, message.expires_at
@@ -464,12 +516,19 @@ class InMemoryQueue:
             or self._ready.body_bytes + body_bytes > self._bytes_max
         )
 
+    def _is_full(self, body_bytes: int) -> bool:
+        """Returns whether another message exceeds the limits, together with the reserved ones."""
+        return self._is_over(self._reserved_length + 1, self._reserved_body_bytes + body_bytes)
+
     def _refuse_overflow(self, record: Record) -> RequestRefused:
         self._host.counters.transient_refused_messages += 1
         if self.config.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX:
             self._host.counters.transient_dropped_messages += 1
             if self.config.HasField("dead_letter_exchange"):
                 self._host.dead_letter(self, record, pb.DEATH_REASON_MAXLEN)
+        return self._full()
+
+    def _full(self) -> RequestRefused:
         text = f"queue {self.name} has reached its maximum length"
         return RequestRefused("QUOTA", text, limit=("queue_refused_records", 1))
 

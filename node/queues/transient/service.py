@@ -23,6 +23,7 @@ from node.queues.transient.directory import TransientDirectory, TransientTarget
 from node.queues.transient.forwarding import FORWARD, Completion, ForwardingReceiver, TransientLink
 from node.queues.transient.memory_queue import InMemoryQueue
 from node.queues.transient.owner import QueueLocked, QueueOwner
+from node.queues.transient.prepared import PreparedCopies
 from node.queues.transient.reaper import TransientReaper
 from node.queues.transient.spill import SpillStore
 from node.rpc.call import Deadline
@@ -64,6 +65,7 @@ class TransientQueues:
         self.directory = TransientDirectory(objects.catalog)
         self.budget = TransientBudget(counters)
         self.spill = SpillStore(spill_files, counters, tasks)
+        self.prepared = PreparedCopies(cluster, self.spill, self._is_gone)
         self.counters = counters
         # The composition root sets this, because the router that it uses depends on this object.
         self.dead_letters: DeadLetterRouter | None = None
@@ -101,12 +103,14 @@ class TransientQueues:
         except RequestRefused:
             return None
 
-    def submit(self, target: TransientTarget, data: bytes, done: Completion) -> None:
+    def submit(
+        self, target: TransientTarget, data: bytes, done: Completion, transaction: bytes = b""
+    ) -> None:
         """Sends a serialized record to a queue, in the order of the calls. `done` is called once,
-        possibly before this returns."""
+        possibly before this returns. With a `transaction`, the record is only prepared."""
         node_id = target.node_id
         if node_id == self._cluster.node_id:
-            refused = self._enqueue(target.token, data)
+            refused = self._enqueue(target.token, data, transaction)
             if self.spill.is_behind and (queue := self.held(target.token)) and queue.is_spilling:
                 return self.spill.when_caught_up(partial(done, refused))
             return done(refused)
@@ -115,7 +119,7 @@ class TransientQueues:
         if (link := self._links.get(node_id)) is None:
             link = TransientLink(node_id, self._cluster, self._is_gone, self.counters, self._tasks)
             self._links[node_id] = link
-        return link.submit(target, data, done)
+        return link.submit(target, data, done, transaction)
 
     @property
     def has_room(self) -> bool:
@@ -282,9 +286,10 @@ class TransientQueues:
                 owner.on_lost(f"exclusive queue '{queue.name}' was deleted: {_why_lost(owner)}")
             queue.close()
 
-    def _enqueue(self, token: bytes, data: bytes) -> RequestRefused | None:
-        queue = self._held.get(token)
-        return None if queue is None else queue.put(data)
+    def _enqueue(self, token: bytes, data: bytes, transaction: bytes) -> RequestRefused | None:
+        if (queue := self._held.get(token)) is None:
+            return None
+        return self.prepared.add(transaction, queue, data) if transaction else queue.put(data)
 
     def _is_gone(self, target: TransientTarget) -> bool:
         if target.is_mailbox:

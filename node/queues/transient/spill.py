@@ -121,7 +121,7 @@ class SpillStore:
     ) -> SpillPage | RequestRefused:
         """Returns the page whose last entry this now is, or why it does not fit."""
         size = len(entry[0]) + MESSAGE_OVERHEAD_BYTES
-        if (refused := self._refusal(account, size)) is not None:
+        if (refused := self.refusal(account, size)) is not None:
             if not account.has_overflowed:
                 account.has_overflowed = True
                 logger.warning("exclusive queue %r misses messages: %s", account.name, refused)
@@ -178,7 +178,8 @@ class SpillStore:
         for page in list(account.pages):
             self.release(page, page.live)
 
-    def _refusal(self, account: SpillAccount, size: int) -> RequestRefused | None:
+    def refusal(self, account: SpillAccount, size: int) -> RequestRefused | None:
+        """Returns why a queue cannot spill `size` more bytes, if it cannot."""
         used_bytes = self._counters.transient_spilled_bytes_now + size
         room_bytes = self._files.room_bytes - self._open.size - self._unwritten.size - size
         if account.used_bytes + size > self.queue_bytes_max:

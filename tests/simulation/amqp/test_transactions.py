@@ -16,6 +16,7 @@ from tests.simulation.amqp.client import ClosedByServer, closes
 from tests.simulation.amqp.harness import AmqpCluster, simulate
 from tests.simulation.amqp.test_publishing import bodies
 from tests.simulation.loop import run_simulation
+from tests.simulation.transient.harness import leave_no_space
 
 FULL = {"x-max-length": 1, "x-overflow": "reject-publish"}
 
@@ -111,22 +112,35 @@ def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter():
 
 
 @pytest.mark.parametrize("overflow", ["reject-publish", "reject-publish-dlx"])
-def test_a_full_exclusive_queue_makes_a_dead_letter_only_after_a_commit(overflow):
+@pytest.mark.parametrize("others", [(), ("a",)], ids=["alone", "mixed"])
+def test_a_full_exclusive_queue_aborts_everything(overflow, others):
     async def scenario(cluster):
         channel, owner = await with_jobs(cluster), await cluster.channel(2)
         letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "b"}
         await owner.declare("full", {**FULL, **letters, "x-overflow": overflow}, exclusive=True)
         channel.publish("full", b"first")
         await channel.call(m.TxCommit())
-        channel.publish("full", b"second")
-        commits = overflow == "reject-publish-dlx"
-        with nullcontext() if commits else closes("channel", 406, "tx aborted: "):
+        for queue in (*others, "full"):
+            channel.publish(queue, b"second")
+        with closes("channel", 406, "tx aborted: "):
             await channel.call(m.TxCommit())
         await asyncio.sleep(1)  # A dead letter would have arrived by now.
-        assert await drained(owner, "b") == [b"second"] * commits
-        assert await drained(owner, "full") == [b"first"]
+        assert [await drained(owner, queue) for queue in ("a", "b", "full")] == [[], [], [b"first"]]
 
-    simulate(scenario, nodes=3)
+    simulate(scenario, nodes=2)
+
+
+def test_a_commit_fails_if_a_bound_exclusive_queue_has_no_space():
+    async def scenario(cluster):
+        channel = await with_jobs(cluster)
+        await channel.declare("own", exclusive=True)
+        await channel.call(m.QueueBind(queue="own", exchange="amq.fanout"))
+        leave_no_space(cluster, 1)
+        channel.publish("", b"event", exchange="amq.fanout")
+        with closes("channel", 406, "tx aborted: "):
+            await channel.call(m.TxCommit())
+
+    simulate(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("loss", ["session", "lease"])

@@ -4,6 +4,7 @@ import asyncio
 from math import inf
 
 from node.consume.push.source import Disposition
+from node.queues.transient.budget import TransientBudget
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of
@@ -68,6 +69,13 @@ class OwningConnection:
 
 def service_of(cluster, node_id):
     return api_of(cluster, node_id).queues._service.transient
+
+
+def leave_no_space(cluster, node_id):
+    """Makes a node's transient queues refuse every message, for lack of memory and of disk."""
+    service = service_of(cluster, node_id)
+    service.budget = TransientBudget(service.counters, queue_bytes_max=0)
+    service.spill.queue_bytes_max = 0
 
 
 def send(cluster, node_id, name, value):
