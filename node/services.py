@@ -98,6 +98,7 @@ class ServiceOptions:
     limits: Mapping[str, int] = field(default_factory=dict)  # this node's own, by name
     security: SecurityOptions = field(default_factory=SecurityOptions)
     protocol_endpoints: Mapping[str, str] = field(default_factory=dict)  # `host:port` by protocol
+    records_history: bool = True
 
 
 class Services:
@@ -405,6 +406,8 @@ class Services:
             counters=counters,
             tasks=self._tasks,
         )
+        if options.records_history:
+            self._tasks.start(admin.history.recorder.run(), name="history")
         return admin
 
     def handlers(

@@ -12,6 +12,7 @@ from node.admin.consumer_views import ConsumerViews
 from node.admin.consumers import AdminConsumers
 from node.admin.dead_letter_summary import DeadLetterSummaries
 from node.admin.definitions import TopicDefinitions
+from node.admin.history.service import AdminHistory
 from node.admin.leaders import AdminLeaders
 from node.admin.moves import MoveChecks
 from node.admin.operations import AdminOperations
@@ -95,14 +96,13 @@ class AdminService:
             access=access, router=router, offsets=offsets, views=RecordViews(router, find_queue)
         )
         wall_ms = cluster.time.now_ms
-        self.traces = AdminTraces(
-            access,
-            TraceOperations(
-                router, find_queue=find_queue, consumers=consumer_views, wall_ms=wall_ms
-            ),
+        operations = TraceOperations(
+            router, find_queue=find_queue, consumers=consumer_views, wall_ms=wall_ms
         )
+        self.traces = AdminTraces(access, operations)
         self.dead_letters = DeadLetterSummaries(router, access)
         self.statistics = AdminStatistics(
             cluster, router, counters=counters, disk=disk, tasks=tasks
         )
+        self.history = AdminHistory(cluster, router, self.statistics)
         self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics)

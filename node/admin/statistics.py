@@ -83,7 +83,7 @@ class AdminStatistics:
         self._started_monotonic_ms = self._clock.monotonic_ms()
         self._cached: _Cached | None = None
         self._renewal: asyncio.Task[None] | None = None
-        cluster.calls.serve(_COUNTERS, lambda _: self._own_counters())
+        cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
         cluster.calls.serve(_SAMPLE, lambda _: LeaderSampler(cluster, router).take())
 
     async def get_statistics(
@@ -146,12 +146,19 @@ class AdminStatistics:
         cached = await self._sample(list(filter(self._is_up, node_ids)), Deadline.of(call))
         return await _kept(cached.sample.subscriptions, lambda one: one.name in names)
 
+    async def sample(
+        self, node_ids: Sequence[int], deadline: Deadline
+    ) -> tuple[ClusterSample, float]:
+        """Returns the shared sample, and the loop time at which it was begun."""
+        cached = await self._sample(node_ids, deadline)
+        return cached.sample, cached.taken_at
+
     def _is_up(self, node_id: int) -> bool:
         return node_id == self._cluster.node_id or self._cluster.is_alive(node_id)
 
     async def _counters_of(self, node_id: int) -> pb.NodeStatistics | pb.UnreachableNode:
         if node_id == self._cluster.node_id:
-            return await self._own_counters()
+            return await self.own_counters()
         if not self._cluster.is_alive(node_id):
             message = f"silent for {self._cluster.silence_ms(node_id) / 1000:.0f} s"
             return pb.UnreachableNode(node_id=node_id, message=message)
@@ -164,7 +171,7 @@ class AdminStatistics:
             message = "runs an older version without statistics" if is_older else str(error)
             return pb.UnreachableNode(node_id=node_id, message=message)
 
-    async def _own_counters(self) -> pb.NodeStatistics:
+    async def own_counters(self) -> pb.NodeStatistics:
         for number, local in enumerate(self._router.consumed(), start=1):
             local.store.count_deliveries()
             if number % _QUEUES_PER_TURN == 0:

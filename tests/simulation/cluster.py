@@ -238,7 +238,8 @@ class SimCluster:
         self.network = SimNetwork(random, faults)
         self.clients = InProcessNetwork(lambda _endpoint: random.uniform(0.0001, 0.001))
         self.between_nodes = ServiceNetwork(self.network, self.clients)
-        self.service_options = ServiceOptions()
+        # Recording would add traffic to the scenarios that count messages or writes.
+        self.service_options = ServiceOptions(records_history=False)
         self.options = BrokerOptions(
             raft=RaftOptions(),
             host=HostOptions(checkpoint_entries_max=checkpoint_entries_max),

@@ -65,6 +65,7 @@ class WholeCluster(AmqpCluster, KafkaCluster):
         self.nodes = {n: WholeNode(self, n) for n in self.initial_peers}
         host = replace(self.options.host, dead_after_ms=2_000)
         self.options = replace(self.options, host=host, retention_interval_ms=1_000)
+        self.service_options = replace(self.service_options, records_history=True)
 
 
 class WholeFaults(Faults):

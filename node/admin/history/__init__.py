@@ -1,0 +1,1 @@
+"""Keeps a day of the figures that the console charts."""

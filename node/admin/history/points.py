@@ -1,0 +1,75 @@
+"""Defines the points of the history, and how they are combined over time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from node.v1.monitoring_pb2 import HistoryPoint
+
+# A scope lacks the figures that are 0, and has this value for one that is not known.
+UNKNOWN = -1.0
+CLUSTER = "cluster"
+NODE, TOPIC, SUBSCRIPTION = "node ", "topic ", "subscription "  # A number follows.
+# These bound the size of a point, whatever the number of topics and subscriptions.
+TOPICS_MAX = SUBSCRIPTIONS_MAX = 100
+
+_RATE_SUFFIX = "_per_s"
+
+
+class Tier(NamedTuple):
+    """Has `count` points, each of which covers one slot. Slot n begins at n * step_ms."""
+
+    step_ms: int
+    count: int
+
+
+FINE, COARSE = Tier(10_000, 360), Tier(60_000, 1_440)
+
+
+def combined(name: str, values: Sequence[float]) -> float:
+    """Returns the mean of a rate, and the peak of anything else, which a mean would hide."""
+    if not (known := [value for value in values if value != UNKNOWN]):
+        return UNKNOWN
+    return sum(known) / len(known) if name.endswith(_RATE_SUFFIX) else max(known)
+
+
+def is_omitted(point: HistoryPoint, scope: str) -> bool:
+    """Returns whether the absence of a scope means that its figures are unknown, and not 0."""
+    if scope.startswith(TOPIC):
+        return point.omits_topics
+    return point.omits_subscriptions if scope.startswith(SUBSCRIPTION) else True
+
+
+def rolled_up(points: Sequence[HistoryPoint], slot: int) -> HistoryPoint:
+    """Returns the coarse point that stands for these fine ones."""
+    merged = HistoryPoint(
+        step_ms=COARSE.step_ms,
+        slot=slot,
+        omits_topics=any(point.omits_topics for point in points),
+        omits_subscriptions=any(point.omits_subscriptions for point in points),
+    )
+    scopes: dict[str, dict[str, float]] = {}
+    for scope in sorted({scope for point in points for scope in point.scopes}):
+        rows = [dict(point.scopes[scope].values) for point in points if scope in point.scopes]
+        rows += [{} for p in points if scope not in p.scopes and not is_omitted(p, scope)]
+        names = {name for row in rows for name in row}
+        scopes[scope] = {n: combined(n, [row.get(n, 0.0) for row in rows]) for n in names}
+    merged.omits_topics |= _keep_largest(scopes, TOPIC, TOPICS_MAX)
+    merged.omits_subscriptions |= _keep_largest(scopes, SUBSCRIPTION, SUBSCRIPTIONS_MAX)
+    for scope, figures in scopes.items():
+        merged.scopes[scope].values.update(figures)
+    return merged
+
+
+def _keep_largest(scopes: dict[str, dict[str, float]], kind: str, count: int) -> bool:
+    """Returns whether it has removed any scope of this kind."""
+
+    def size(scope: str) -> tuple[float, ...]:
+        names = "failing_records", "backlog_records", "leased_records", "produce_records_per_s"
+        return tuple(scopes[scope].get(name, 0.0) for name in names)
+
+    ranked = sorted((scope for scope in scopes if scope.startswith(kind)), key=size, reverse=True)
+    for scope in ranked[count:]:
+        del scopes[scope]
+    return len(ranked) > count
