@@ -51,7 +51,7 @@ class HoldProbe:
         hold_s, collecting_s, samples = self._longest
         self._longest = (0.0, 0.0, [])
         report = {"hold_ms": round(1000 * hold_s), "gc_ms": round(1000 * collecting_s)}
-        with self._listener.accept()[0] as connection:
+        with self._listener.accept()[0] as connection, suppress(BrokenPipeError):
             connection.sendall(json.dumps({**report, "stacks": samples}).encode())
 
     def _tick(self) -> None:
