@@ -10,7 +10,8 @@ A batch goes back to QUEUED when it is certainly not stored, or when storing it 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from enum import IntEnum, auto
 
 from cluster import features
@@ -21,9 +22,11 @@ from node.partition.append_runs import run_places
 from node.partition.commands import Append, ProducerSequence, TransactionRef
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.records.compression import COMPRESSED, decompressed
-from node.records.ingest import BatchRefused, Ingested, ingest
+from node.records.ingest import BatchRefused, Ingested, ingest, ingest_steps
+from node.records.steps import Steps
 from node.replica import codec
 from node.v1 import wire_pb2 as wire
+from quorumq.v1 import errors_pb2 as pb
 
 # Before features.SHARED_DEDUP each id takes a command. This many are made in one turn of the loop.
 _DIVIDED_RECORDS_MAX = 1_000
@@ -40,6 +43,17 @@ _NEXT = {
     State.SENT: frozenset((State.QUEUED, State.DONE)),
     State.DONE: frozenset[State](),
 }
+
+
+@dataclass(slots=True)
+class Checked:
+    """Holds the outcome of a batch's check: an error, the parts that replace it, or neither."""
+
+    is_done: bool = False
+    is_awaited: bool = False
+    error: pb.Error | None = None
+    places: Sequence[range] = ()
+    parts: Sequence[bytes] = ()
 
 
 class ProducedBatch:
@@ -62,6 +76,7 @@ class ProducedBatch:
         "attempt",
         "batch",
         "begun_at",
+        "checked",
         "commits",
         "expected_next_offset",
         "finished",
@@ -125,19 +140,26 @@ class ProducedBatch:
         self._is_repeatable: bool | None = None  # not known yet
         self.result_count = result_count
         self._ingested = ingested
+        self.checked: Checked | None = None  # This is set while and after the leader checks it.
 
     def enter(self, state: State) -> None:
         assert state in _NEXT[self.state], f"a batch goes from {self.state} to {state}"
         self.state = state
 
-    def check(self, machine_version: int) -> list[range]:
+    def check(self, machine_version: int) -> Steps[list[range]]:
         """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
         to divide it into. Raises BatchRefused."""
         allows_protocol_data = machine_version >= features.PROTOCOLS
         if self._ingested is not None and allows_protocol_data:
             whole, ids = self._ingested
         else:
-            whole, ids = self._ingest(allows_protocol_data=allows_protocol_data)
+            whole, ids = yield from ingest_steps(
+                self.batch,
+                settings_of(self.topic).limits,
+                has_producer=self.producer is not None,
+                allows_protocol_data=allows_protocol_data,
+            )
+            self._check_ids(whole, ids)
         count, is_shared = whole.record_count, machine_version >= features.SHARED_DEDUP
         if self.transaction is not None:
             if any(ids):  # The id of an aborted record would suppress its retry.
@@ -169,23 +191,19 @@ class ProducedBatch:
         if self._is_repeatable is None:
             # Asked of all that is under way when a leader is lost, so nothing is split for it.
             try:
-                _, dedup_ids = self._ingest(allows_protocol_data=True)
+                limits = settings_of(self.topic).limits
+                whole, dedup_ids = ingest(self.batch, limits, has_producer=False)
+                self._check_ids(whole, dedup_ids)
                 self._is_repeatable = bool(dedup_ids) and all(dedup_ids)
             except BatchRefused:
                 self._is_repeatable = True  # it will be refused again
         return self._is_repeatable
 
-    def _ingest(self, *, allows_protocol_data: bool) -> Ingested:
-        """What it is as one command, and its records' dedup ids. Raises BatchRefused."""
-        limits, has_producer = settings_of(self.topic).limits, self.producer is not None
-        whole, dedup_ids = ingest(
-            self.batch, limits, has_producer=has_producer, allows_protocol_data=allows_protocol_data
-        )
+    def _check_ids(self, whole: Append, dedup_ids: Sequence[bytes]) -> None:
         if whole.record_count > 1 and any(dedup_ids) and self.expected_next_offset is not None:
             raise BatchRefused(
                 commands.Reason.BAD_REQUEST, "expected_next_offset with several dedup ids"
             )
-        return whole, dedup_ids
 
     def request(self) -> wire.ProduceRequest:
         """What another node is sent."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -23,12 +23,12 @@ from node.observability.counters import NodeCounters
 from node.partition import commands
 from node.partition.append_runs import run_places, sequence_at
 from node.partition.commands import Appended, AppendedInPart
-from node.produce.batch import Budget, ProducedBatch, State
+from node.produce.batch import Budget, Checked, ProducedBatch, State
 from node.produce.links import Links
 from node.produce.overflow import AppendGate, overflow_of
 from node.produce.split_answer import SplitAnswer, combined_answer
 from node.records.batches import divide
-from node.records.ingest import BatchRefused
+from node.records.steps import Steps, completed
 from node.replica import codec
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused, of_reply, reason_of, refused_of
@@ -36,6 +36,9 @@ from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
 from quorumq.errors import TRY_AGAIN, QuorumqError, Unreachable, unfinished
 from quorumq.v1 import errors_pb2 as pb
+
+# Runs the steps, at once or over several iterations of the event loop. They must not raise.
+Pace = Callable[[Steps[None]], None]
 
 _RETRY_S = 0.02
 # What leaves in one turn of the loop. Many batches may have waited for a leader, and other work
@@ -70,7 +73,9 @@ class SendQueue:
         bytes_max: int,
         became_idle: Callable[[SendQueue], None],
         gate: AppendGate,
+        pace: Pace,
     ) -> None:
+        self._pace = pace
         self._gate = gate
         self.group_id = group_id
         self.budget = Budget(bytes_max=bytes_max)
@@ -247,19 +252,37 @@ class SendQueue:
         if self._engine.pressure >= 1.0:
             self._try_again_soon()  # what comes meanwhile fills the budgets
             return False
-        if batch.append is None:
+        if batch.append is None or batch.checked is not None:
             # An older node could lead the partition later, and could not dead-letter the record.
             version = max(
                 self._router.catalog.counters.machine_version, local.store.machine.machine_version
             )
-            try:
-                parts = batch.check(version)
-            except BatchRefused as error:
-                self._fail(batch, refused_of(error).error)
+            if (checked := batch.checked) is None:
+                checked = batch.checked = Checked()
+                self._pace(self._check(batch, checked, version))
+            if not checked.is_done:
+                checked.is_awaited = True
+                return False
+            batch.checked = None
+            if checked.error is not None:
+                self._fail(batch, checked.error)
                 return True
-            if parts:
-                self._split(batch, parts)
+            if checked.parts:
+                self._split(batch, checked.places, checked.parts)
                 return True
+        return self._propose_checked(local, batch)
+
+    def _check(self, batch: ProducedBatch, checked: Checked, version: int) -> Steps[None]:
+        try:
+            if places := (yield from batch.check(version)):
+                checked.places, checked.parts = places, (yield from divide(batch.batch, places))
+        except Exception as error:  # Bugs are logged by refused_of.
+            checked.error = refused_of(error).error
+        checked.is_done = True
+        if checked.is_awaited:
+            self._loop.call_soon(self.pump)
+
+    def _propose_checked(self, local: LocalReplica, batch: ProducedBatch) -> bool:
         assert batch.append is not None
         if batch.attempt:
             batch.append = replace(batch.append)  # the log may still hold the earlier copy
@@ -271,7 +294,8 @@ class SendQueue:
                 return False
         except RequestRefused as refused:
             if append.dedup_ids:  # A full queue still accepts repeats, so each run is asked for.
-                self._split(batch, list(run_places(append.dedup_ids)))
+                places = list(run_places(append.dedup_ids))
+                self._split(batch, places, completed(divide(batch.batch, places)))
             else:
                 self._fail(batch, refused.error)
             return True
@@ -287,7 +311,7 @@ class SendQueue:
         future.add_done_callback(partial(self._proposed, batch, attempt))
         return True
 
-    def _split(self, batch: ProducedBatch, places: list[range]) -> None:
+    def _split(self, batch: ProducedBatch, places: Sequence[range], data: Sequence[bytes]) -> None:
         """Each part goes its own way from here on: one may be stored and the next one lost."""
         whole = SplitAnswer(
             places, request_id=batch.request_id, answer=batch.answer, finished=batch.finished
@@ -298,7 +322,7 @@ class SendQueue:
                 partition=batch.partition,
                 partition_epoch=batch.partition_epoch,
                 group_id=self.group_id,
-                batch=data,
+                batch=part,
                 is_paced=number > 0 and len(places[number]) >= _PACED_RECORDS_MIN,
                 producer=sequence_at(batch.producer, places[number].start),
                 leader_term=batch.leader_term,
@@ -308,7 +332,7 @@ class SendQueue:
                 answer_by=batch.answer_by,
                 begun_at=batch.begun_at,
             )
-            for number, data in enumerate(divide(batch.batch, places))
+            for number, part in enumerate(data)
         ]
         del self._queued[batch]
         batch.enter(State.DONE)

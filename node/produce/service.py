@@ -23,13 +23,14 @@ from node.produce.batch import Budget, ProducedBatch
 from node.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.produce.links import Links
 from node.produce.overflow import AppendGate
-from node.produce.send_queue import SendQueue
+from node.produce.send_queue import Pace, SendQueue
 from node.produce.split_answer import Answer
 from node.produce.stream import ProduceSession, StreamRequest
-from node.records.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX
+from node.records.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX, BatchRefused, check_size, is_costly
+from node.records.steps import completed, reporting
 from node.replica import codec
 from node.rpc.call import HOLD_S, Deadline, Send
-from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request
+from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
 from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
@@ -52,7 +53,7 @@ class ProduceLimits:
 
 class ProduceService:
     """One per node. `queue_bytes_max`: of each partition's queue. The composition root sets
-    `gate`."""
+    `gate` and `pace`."""
 
     def __init__(
         self,
@@ -71,6 +72,7 @@ class ProduceService:
         self._keyed = KeyedRequests(router, random, self._send)
         self._limits = limits
         self.gate: AppendGate = lambda _local, _append: True
+        self.pace: Pace = completed
         self._new_queue = partial(
             SendQueue,
             router=router,
@@ -364,7 +366,19 @@ class ProduceService:
             if request.partition >= topic.partitions:
                 topic = await self._router.with_partition(topic, request.partition, deadline)
             return topic
+        if received.batch is not None:
+            await self.check_size(received.batch, settings_of(topic).limits.batch_bytes_max)
         return await self._keyed.admit(topic, deadline)
+
+    async def check_size(self, batch: bytes | memoryview, bytes_max: int) -> None:
+        """Raises RequestRefused unless a client's batch can be parsed without a long stall."""
+        try:
+            if is_costly(batch):
+                result: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                self.pace(reporting(check_size(batch, bytes_max), result))
+                await result
+        except BatchRefused as error:
+            raise refused_of(error) from error
 
     def _batches(
         self,
@@ -442,7 +456,9 @@ class ProduceService:
     def _send(self, batch: ProducedBatch) -> None:
         queue = self._queues.get(batch.group_id)
         if queue is None:
-            queue = self._queues[batch.group_id] = self._new_queue(batch.group_id, gate=self.gate)
+            queue = self._queues[batch.group_id] = self._new_queue(
+                batch.group_id, gate=self.gate, pace=self.pace
+            )
         queue.add(batch)
 
     def _drop(self, batches: list[ProducedBatch]) -> None:

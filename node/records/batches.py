@@ -22,6 +22,7 @@ from node.records.ingest import (
     parse,
     refuse_unknown,
 )
+from node.records.steps import Steps
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
 
@@ -107,12 +108,15 @@ def split_by_partition(
     return shares
 
 
-def divide(batch: bytes | memoryview, parts: Sequence[range]) -> list[bytes]:
+def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[bytes]]:
     """Returns an uncompressed batch for each of the ranges, which cover the batch in order."""
     opened = open_batch(batch, BYTES_LIMIT)
     # It speaks of the whole batch, so only the last part brings it: the others may be lost.
     state, opened.producer_state = opened.producer_state, b""
-    found = [select_records(opened, places) for places in parts[:-1]]
+    found = []
+    for places in parts[:-1]:
+        found.append(select_records(opened, places))
+        yield len(places)
     opened.producer_state = state
     return [*found, select_records(opened, parts[-1])]
 

@@ -9,8 +9,8 @@ one field of each record in Python 158 ns.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
@@ -25,6 +25,8 @@ from node.partition.commands import (
     Append,
     Reason,
 )
+from node.records.runs import QUICK_BYTES, Run, envelope_and_records, runs_of
+from node.records.steps import Steps, completed
 from node.v1 import command_pb2 as command
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
@@ -93,8 +95,10 @@ _HEADER_TYPE_MAX = 6
 RESERVED_PREFIX = "quorumq-"
 # A header takes five bytes at least: tag and length around it, tag, length and a byte of name.
 _HEADER_BYTES_MIN = 5
+_QUICK_FIELDS_MAX = 40_000  # A batch with more is checked in steps.
 
 
+T = TypeVar("T")
 M = TypeVar("M", bound=Message)
 
 # Parses the records apart. A function, because mostly the result is needed for its length only, and
@@ -138,54 +142,216 @@ def ingest(
     not stamped yet, and the records' dedup ids: none, or one for each record (b"" = it has none);
     the caller puts them into the command. `has_producer`: the request carries a producer identity.
     Raises BatchRefused."""
-    merged = parse(wire.MergedRecordBatch, batch)
-    features = _check_envelope(merged, limits, has_producer=has_producer)
-    text, records, opaque = _take_records(merged, batch, limits)
-    content = records.records
-    records.ClearField("records")
-    refuse_unknown(records, "of the record list", len(text))
-    _check_records(merged.record_count, opaque, len(text), limits)
-    if len(text) > UNKNOWN_BYTES_MAX:
-        _refuse_repeated(content, merged.record_count)
-    timestamps = content.timestamp_ms[:]
-    content.ClearField("timestamp_ms")  # what plain records have is not measured below
-    content.ClearField("key")
-    content.ClearField("value")
-    has_protocol_data = any(content.protocol_data)
-    if has_protocol_data and not allows_protocol_data:
-        raise _not_enabled("protocol_data", "protocol_data needs machine version 7 on all nodes")
-    content.ClearField("protocol_data")
-    append = Append(
-        UNSTAMPED,
-        batch,
-        merged.record_count,
-        producer_state=merged.producer_state,
-        features=features,
+    steps = ingest_steps(
+        batch, limits, has_producer=has_producer, allows_protocol_data=allows_protocol_data
     )
-    dedup_ids: Sequence[bytes] = ()
-    if content.ByteSize():  # Plain records have nothing else.
-        refuse_unknown(content, "of a record", len(text))
-        if content.headers and limits.checks_headers:
-            _check_headers(content, opaque, text)
+    return completed(steps)
+
+
+def ingest_steps(
+    batch: bytes | memoryview,
+    limits: BatchLimits,
+    *,
+    has_producer: bool,
+    allows_protocol_data: bool = True,
+) -> Steps[Ingested]:
+    """Does what `ingest` does, and yields the microseconds of each step of a costly batch."""
+    merged, text = yield from _opened(batch)
+    features = _check_envelope(merged, limits, has_producer=has_producer)
+    count, state = merged.record_count, merged.producer_state
+    append = Append(UNSTAMPED, batch, count, producer_state=state, features=features)
+    check = _RecordCheck(append, limits, allows_protocol_data)
+    records, opaque = merged.records, partial(_opaque_records, batch)
+    if merged.HasField("compressed"):
+        text = yield from _decompressed(merged, limits.batch_bytes_max)
+        opaque = partial(parse, wire.OpaqueRecordList, text)
+        if max(len(batch), len(text)) <= QUICK_BYTES:
+            records = parse(wire.MergedRecordList, text)
+    merged.ClearField("body")
+    refuse_unknown(merged, "of the batch", len(batch))
+    whole = batch if text is None else text
+    if max(len(batch), len(whole)) <= QUICK_BYTES and _is_quick(records.records, count):
+        for _ in check.add(whole, records, opaque, count):
+            pass
+        parts = [opaque]
+    else:
+        del records
+        yield 0
+        if text is None:
+            _, text = yield from _walking(envelope_and_records(memoryview(batch)))
+        parts = []
+        for run in (yield from _counted_runs(text, count)):
+            parts.append(partial(parse, wire.OpaqueRecordList, run.text))
+            records = parse(wire.MergedRecordList, run.text)
+            yield from check.add(run.text, records, parts[-1], run.record_count)
+    if append.features & SCHEDULED:
+        append.columns = yield from _columns(parts, count)
+    return append, check.dedup_ids or ()
+
+
+def is_costly(batch: bytes | memoryview) -> bool:
+    """Returns whether a batch needs `check_size` before it is parsed. Raises BatchRefused."""
+    if len(batch) > QUICK_BYTES:
+        return True
+    return parse(wire.BatchSize, batch).uncompressed_bytes > QUICK_BYTES
+
+
+def check_size(batch: bytes | memoryview, bytes_max: int) -> Steps[None]:
+    """Raises BatchRefused unless a batch has so few fields that it can be parsed at once."""
+    yield 0
+    merged, text = yield from _opened(batch)
+    if merged.HasField("compressed"):
+        text = yield from _decompressed(merged, bytes_max)
+    headers = 0
+    for run in () if text is None else (yield from _counted_runs(text, merged.record_count)):
+        content = parse(wire.MergedRecordList, run.text).records
+        _refuse_repeated(content, run.record_count)
+        _check_header_count(headers := headers + len(content.headers))
+        yield _step_us(run.text)
+
+
+def _opened(
+    batch: bytes | memoryview,
+) -> Steps[tuple[wire.MergedRecordBatch, bytes | memoryview | None]]:
+    """Parses a batch. The records of a large one are left out, and returned in encoded form."""
+    if len(batch) <= QUICK_BYTES:
+        return parse(wire.MergedRecordBatch, batch), None
+    yield 0
+    envelope, text = yield from _walking(envelope_and_records(memoryview(batch)))
+    return parse(wire.MergedRecordBatch, envelope), text
+
+
+def _decompressed(merged: wire.MergedRecordBatch, bytes_max: int) -> Steps[bytes]:
+    if is_large := merged.uncompressed_bytes > QUICK_BYTES:
+        yield 0  # The caller may let large batches take turns, before their memory is taken.
+    text = decompress(merged.compressed, merged.uncompressed_bytes, bytes_max)
+    if is_large:
+        yield _step_us(text)
+    return text
+
+
+def _counted_runs(text: bytes | memoryview, record_count: int) -> Steps[list[Run]]:
+    runs = yield from _walking(runs_of(memoryview(text)))
+    _check_count(record_count, sum(run.record_count for run in runs))
+    return runs
+
+
+def _walking(steps: Steps[T]) -> Steps[T]:
+    try:
+        return (yield from steps)
+    except DecodeError as error:
+        raise _malformed(f"cannot be parsed: {error}") from error
+
+
+def _is_quick(content: wire.MergedRecords, record_count: int) -> bool:
+    """Plain records cost next to nothing, but headers and most other fields 1 µs or more each."""
+    fields = len(content.headers)
+    if record_count > _QUICK_FIELDS_MAX // 16:
+        fields += 2 * sum(len(getattr(content, name)) for name in _ONCE_A_RECORD[1:])
+        if any(getattr(content, name) for name, _, _ in _SCHEDULE) or content.dedup_id:
+            fields += record_count
+    return fields <= _QUICK_FIELDS_MAX
+
+
+def _step_us(text: bytes | memoryview) -> int:
+    return 500 + len(text) // 1_000
+
+
+@dataclass(slots=True)
+class _RecordCheck:
+    """Checks the records of a batch run by run, and notes in `append` what they have."""
+
+    append: Append
+    limits: BatchLimits
+    allows_protocol_data: bool
+    dedup_ids: list[bytes] = field(default_factory=list)
+    count: int = 0
+    header_count: int = 0
+    record_bytes: int = 0
+
+    def add(
+        self, text: bytes | memoryview, records: wire.MergedRecordList, opaque: Opaque, count: int
+    ) -> Iterator[int]:
+        """Takes the next `count` records, merged and apart, and what they were parsed from."""
+        content = records.records
+        records.ClearField("records")
+        refuse_unknown(records, "of the record list", len(text))
+        yield _step_us(text)
+        self._check_records(opaque, count, len(text))
+        if len(text) > UNKNOWN_BYTES_MAX:
+            _refuse_repeated(content, count)
+        timestamps = content.timestamp_ms[:]
+        content.ClearField("timestamp_ms")  # what plain records have is not measured below
+        content.ClearField("key")
+        content.ClearField("value")
+        has_protocol_data = any(content.protocol_data)
+        if has_protocol_data and not self.allows_protocol_data:
+            problem = "protocol_data needs machine version 7 on all nodes"
+            raise _not_enabled("protocol_data", problem)
+        content.ClearField("protocol_data")
+        dedup_ids: Sequence[bytes] = ()
+        if content.ByteSize():  # Plain records have nothing else.
+            yield _step_us(text)
+            refuse_unknown(content, "of a record", len(text))
+            if content.headers and self.limits.checks_headers:
+                self.header_count += len(content.headers)
+                _check_header_count(self.header_count)
+                _check_headers(content, opaque, text)
+                yield len(content.headers)
+            dedup_ids = self._check_features(content, opaque, has_protocol_data)
+        if dedup_ids or self.dedup_ids:
+            self.dedup_ids += [b""] * (self.count - len(self.dedup_ids))
+            self.dedup_ids += dedup_ids or [b""] * count
+        self.count += count
+        if timestamps:
+            self._note_created(timestamps, count)
+
+    def _check_records(self, opaque: Opaque, count: int, text_bytes: int) -> None:
+        """`text_bytes` bounds the size of the records from above: mostly that is enough."""
+        limits, records = self.limits, opaque().records
+        _check_count(count, len(records))
+        if limits.requires_keys:
+            _check_keys(opaque, self.count)
+        if count and (text_bytes > limits.record_bytes_max or count < self.append.record_count):
+            sizes = list(map(len, records))
+            if max(sizes) > limits.record_bytes_max:
+                raise BatchRefused(
+                    Reason.RECORD_TOO_LARGE,
+                    f"a record has {max(sizes)} bytes, {limits.record_bytes_max} are allowed",
+                )
+            self.record_bytes += sum(sizes)
+            is_last = self.count + count == self.append.record_count
+            if is_last and self.record_bytes > limits.batch_bytes_max:
+                sized = f"{self.record_bytes} bytes, {limits.batch_bytes_max} are allowed"
+                raise BatchRefused(Reason.BATCH_TOO_LARGE, f"the batch has {sized}")
+
+    def _check_features(
+        self, content: wire.MergedRecords, opaque: Opaque, has_protocol_data: bool
+    ) -> Sequence[bytes]:
+        """Returns the dedup ids, if any record has one."""
+        append, limits = self.append, self.limits
         if any(content.subject):
             _check_text(content.subject, SUBJECT_BYTES_MAX, "subject")
             append.features |= _required("subject", limits)
-        if any(content.dedup_id):
+        if has_ids := any(content.dedup_id):
             _check_text(content.dedup_id, DEDUP_ID_BYTES_MAX, "dedup_id")
             append.features |= _required("dedup_id", limits)
-            dedup_ids = _dedup_ids(opaque)
         is_adapted = has_protocol_data or not limits.checks_headers
         append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
-    if append.features & SCHEDULED:
-        append.columns = _columns(opaque)
-    if timestamps:
+        return _dedup_ids(opaque) if has_ids else ()
+
+    def _note_created(self, timestamps: list[int], count: int) -> None:
+        append = self.append
+        if append.created_count:
+            timestamps += append.created_min_ms, append.created_max_ms
+            append.created_count += min(len(timestamps) - 2, count)
+        else:
+            append.created_count = min(len(timestamps), count)
         # Producers' clocks mostly rise, and sorting what is sorted costs a third of min and max.
         timestamps.sort()
-        append.created_count = min(len(timestamps), append.record_count)
         append.created_min_ms, append.created_max_ms = timestamps[0], timestamps[-1]
         if timestamps[0] < 0 or timestamps[-1] > NUMBER_MAX:
             raise _malformed(f"timestamp_ms from {timestamps[0]} to {timestamps[-1]}")
-    return append, dedup_ids
 
 
 def _schedule_features(
@@ -293,22 +459,6 @@ def _check_envelope(
     return features
 
 
-def _take_records(
-    merged: wire.MergedRecordBatch, batch: bytes | memoryview, limits: BatchLimits
-) -> tuple[bytes | memoryview, wire.MergedRecordList, Opaque]:
-    """Out of `merged`: what they were parsed from, all merged, and how to have them apart."""
-    if not merged.HasField("compressed"):
-        records = merged.records
-        merged.ClearField("records")
-        refuse_unknown(merged, "of the batch", len(batch))
-        return batch, records, partial(_opaque_records, batch)
-    compressed = merged.compressed
-    merged.ClearField("compressed")
-    refuse_unknown(merged, "of the batch", len(batch))
-    text = decompress(compressed, merged.uncompressed_bytes, limits.batch_bytes_max)
-    return text, parse(wire.MergedRecordList, text), partial(parse, wire.OpaqueRecordList, text)
-
-
 def refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
     """What this node does not know it must not store as if it did. `text_bytes`: of what the
     message was parsed from. The library takes 1 µs and 100 bytes for each unknown field, of which
@@ -328,10 +478,10 @@ def refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
                 message.ParseFromString(data)
     unknown = UnknownFieldSet(message)
     for place in range(len(unknown)):
-        field = unknown[place]
-        if not field.data:
+        found = unknown[place]
+        if not found.data:
             continue  # some encoders write out what is zero or empty: the same as absent
-        number = field.field_number
+        number = found.field_number
         raise _not_enabled(f"field_{number}", f"field {number} {where} is not supported")
 
 
@@ -347,30 +497,23 @@ def _opaque_records(batch: bytes | memoryview) -> wire.OpaqueRecordList:
     return parse(wire.OpaqueRecordBatch, batch).records
 
 
-def _check_records(record_count: int, opaque: Opaque, text_bytes: int, limits: BatchLimits) -> None:
-    """`text_bytes` bounds the size of the record list from above: mostly that is enough."""
-    count = len(opaque().records)
-    if count != record_count:
-        raise _malformed(f"record_count is {record_count}, there are {count}")
-    if limits.requires_keys:
-        _check_keys(opaque)
-    if text_bytes > limits.record_bytes_max:
-        sizes = list(map(len, opaque().records))
-        if max(sizes) > limits.record_bytes_max:
-            raise BatchRefused(
-                Reason.RECORD_TOO_LARGE,
-                f"a record has {max(sizes)} bytes, {limits.record_bytes_max} are allowed",
-            )
-        if sum(sizes) > limits.batch_bytes_max:
-            raise BatchRefused(
-                Reason.BATCH_TOO_LARGE,
-                f"the batch has {sum(sizes)} bytes, {limits.batch_bytes_max} are allowed",
-            )
+def _check_count(stated: int, found: int) -> None:
+    if found != stated:
+        raise _malformed(f"record_count is {stated}, there are {found}")
 
 
-def _check_keys(opaque: Opaque) -> None:
+def _check_header_count(count: int) -> None:
+    if count > HEADERS_PER_BATCH_MAX:
+        raise BatchRefused(
+            Reason.BATCH_TOO_LARGE,
+            f"the batch has {count} headers or more, {HEADERS_PER_BATCH_MAX} are allowed:"
+            " send fewer records at a time",
+        )
+
+
+def _check_keys(opaque: Opaque, first_place: int) -> None:
     records = parse(records_pb2.RecordList, opaque().SerializeToString()).records
-    for place, record in enumerate(records):
+    for place, record in enumerate(records, first_place):
         if not record.HasField("key"):
             raise _malformed(f"record {place} has no key, which a compacted topic requires")
 
@@ -379,12 +522,6 @@ def _check_headers(content: wire.MergedRecords, opaque: Opaque, text: bytes | me
     """Of all records at once. They are written anew first: then each header has one name or none,
     and one with two cannot make up for one without. To ask each in Python takes twice as long."""
     count = len(content.headers)
-    if count > HEADERS_PER_BATCH_MAX:
-        raise BatchRefused(
-            Reason.BATCH_TOO_LARGE,
-            f"the batch has {count} headers, {HEADERS_PER_BATCH_MAX} are allowed:"
-            " send fewer records at a time",
-        )
     if count > HEADERS_MAX:
         for record in opaque().records:
             if len(record) > HEADERS_MAX * _HEADER_BYTES_MIN:
@@ -415,25 +552,29 @@ SCHEDULED_RECORDS_MAX = 50_000
 _ZEROS = wire.Schedule(**{name: 0 for name, _, _ in _SCHEDULE}).SerializeToString()
 
 
-def _columns(opaque: Opaque) -> bytes:
+def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
     """When each record is to be delivered, 0 where it does not say. Parses none by itself, which
     would take 3 µs: see wire.Schedule."""
-    listed = opaque()
-    if (count := len(listed.records)) > SCHEDULED_RECORDS_MAX:
+    if count > SCHEDULED_RECORDS_MAX:
         raise BatchRefused(
             Reason.BATCH_TOO_LARGE,
             f"{count} records in a batch with priorities, delays or times to live,"
             f" {SCHEDULED_RECORDS_MAX} are allowed: send smaller batches",
         )
-    # The merged view also accepts packed lists and both members of a oneof. A round trip through
-    # the public message leaves what a consumer sees, so each record adds one value to each column.
-    public = parse(records_pb2.RecordList, listed.SerializeToString())
-    public.DiscardUnknownFields()
-    records = parse(wire.OpaqueRecordList, public.SerializeToString()).records
-    padded = wire.OpaqueRecordList(records=[_ZEROS + record for record in records])
-    schedules = parse(wire.ScheduleList, padded.SerializeToString())
-    schedules.DiscardUnknownFields()  # The keys and values need not be copied again.
-    merged = parse(wire.MergedRecordList, schedules.SerializeToString()).records
+    listed = wire.MergedRecordList()
+    for opaque in parts:
+        # The merged view also accepts packed lists and both members of a oneof. A round trip
+        # through the public message leaves what a consumer sees, which is one value per column.
+        public = parse(records_pb2.RecordList, opaque().SerializeToString())
+        public.DiscardUnknownFields()
+        records = parse(wire.OpaqueRecordList, public.SerializeToString()).records
+        padded = wire.OpaqueRecordList(records=[_ZEROS + record for record in records])
+        schedules = parse(wire.ScheduleList, padded.SerializeToString())
+        schedules.DiscardUnknownFields()  # The keys and values need not be copied again.
+        listed.MergeFromString(schedules.SerializeToString())
+        if len(parts) > 1:
+            yield 3 * len(records)
+    merged = listed.records
     columns = command.Columns()
     if any(merged.priority):
         columns.priorities = bytes(merged.priority)

@@ -7,11 +7,11 @@ requests are taken apart here, and the library parses what is left; small ones i
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from node.records.wire_fields import fields_of
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 
@@ -59,7 +59,7 @@ def _sliced(data: memoryview, leader_term: int = 0) -> ReceivedProduce:
 def _without(data: memoryview, wanted: int) -> tuple[memoryview, bytes]:
     """The message field of that number, empty if it is absent, and all others."""
     found, rest, rest_bytes = memoryview(b""), [], 0
-    for number, begin, value, end in _fields(data):
+    for number, begin, value, end in fields_of(data):
         if number != wanted:
             rest.append(data[begin:end])
             rest_bytes += end - begin
@@ -73,40 +73,3 @@ def _without(data: memoryview, wanted: int) -> tuple[memoryview, bytes]:
         else:
             found = data[value:end]
     return found, b"".join(rest)
-
-
-def _fields(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
-    """(number, where the field begins, where its value begins, where it ends) of each field."""
-    at = 0
-    while at < len(data):
-        begin = at
-        tag, at = _varint(data, at)
-        value = at
-        match tag & 7:
-            case 0:
-                _, at = _varint(data, at)
-            case 1:
-                at += 8
-            case 2:
-                size, value = _varint(data, at)
-                at = value + size
-            case 5:
-                at += 4
-            case _:
-                raise DecodeError(f"wire type {tag & 7}")
-        if at > len(data):
-            raise DecodeError("a field ends beyond the message")
-        yield tag >> 3, begin, value, at
-
-
-def _varint(data: memoryview, at: int) -> tuple[int, int]:
-    """The number, and where it ends."""
-    number = shift = 0
-    while at < len(data) and shift < 64:
-        byte = data[at]
-        at += 1
-        number |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return number, at
-        shift += 7
-    raise DecodeError("a number without end")

@@ -23,6 +23,7 @@ from node.records.ingest import (
     ingest,
     parse,
 )
+from node.records.steps import completed
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
@@ -84,7 +85,7 @@ def _check_ingest(data: bytes) -> list[pb.Record] | None:
         _check_record(record, append)
     _check_columns(append, records)
     _check_cuts(data, records)
-    parts = batches.divide(data, list(run_places(dedup_ids or [b""] * len(records))))
+    parts = completed(batches.divide(data, list(run_places(dedup_ids or [b""] * len(records)))))
     assert [record for part in parts for record in _records(part)] == records
     return records
 

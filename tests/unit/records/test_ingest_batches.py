@@ -14,6 +14,7 @@ from node.partition.append_runs import run_places
 from node.partition.commands import Reason
 from node.records import batches
 from node.records.ingest import FEATURES, BatchLimits, BatchRefused, ingest
+from node.records.steps import completed
 from quorumq.v1 import records_pb2
 from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList
 
@@ -155,7 +156,7 @@ def test_what_a_producer_says_of_its_batch_comes_with_the_last_command() -> None
 
 def runs_of(batch):
     _, dedup_ids = ingest(batch, LIMITS, has_producer=True)
-    parts = batches.divide(batch, list(run_places(dedup_ids)))
+    parts = completed(batches.divide(batch, list(run_places(dedup_ids))))
     return [ingest(part, LIMITS, has_producer=True) for part in parts]
 
 
