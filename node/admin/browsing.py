@@ -11,6 +11,7 @@ from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
 
+from node.consume.queue.coverage import PacedFilter
 from node.entries.index import shown_id
 from node.filters.jms_fields import selector_lookup
 from node.filters.selector import compile_selector
@@ -50,7 +51,7 @@ class _Place(NamedTuple):
 
 
 async def browse(
-    local: LocalReplica, queue: Queue, request: pb.BrowseRecordsRequest
+    local: LocalReplica, queue: Queue, filters: PacedFilter, request: pb.BrowseRecordsRequest
 ) -> pb.BrowseRecordsResponse:
     """At most `page_size` records from the offset `page_token` on; `next_page_token` is where to go
     on. Raises CorruptRow, CorruptEntry."""
@@ -82,6 +83,9 @@ async def browse(
             if removed >> offset - begin & 1:
                 continue
             body = bodies[offset - stored.row.base_offset]
+            # The queue has yet to apply its filters from the cursor on. Redriven records skip them.
+            if offset >= cursor and not columns.subscription_id and await filters.excludes(body):
+                continue
             shown = pb.BrowsedRecord(
                 partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
             )

@@ -240,10 +240,9 @@ class AdminOperations:
             wanted.source_topic = full_name(request.source_topic)
         elif request.source_subscription:
             raise bad_request("source_topic", "is required with source_subscription")
-        # A dry run needs no right on the source, and must not reveal whether it exists.
-        is_hidden = request.dry_run and not call.may_list(
-            wanted.source_topic, request.source_subscription or None
-        )
+        # A redrive that does not write to the source needs no right on it, and must not reveal
+        # whether it exists.
+        is_hidden = not call.may_list(wanted.source_topic, request.source_subscription or None)
         is_checked = not (request.discard or is_hidden)
         if request.source_subscription and is_checked:
             wanted_id = request.source_subscription_id or None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from node.admin.browsing import browse
+from node.consume.queue.coverage import PacedFilter
 from node.consume.queue.leader.leader_link import FindQueue
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import CancelRecords, RecordsCancelled
@@ -32,8 +33,8 @@ class RecordViews:
         """At most `page_size` from the offset `page_token` on; `next_page_token` is where to go
         on."""
         await local.group.read_index()
-        queue = self._find(local.group_id, request.subscription)[1].queue
-        return await browse(local, queue, request)
+        leader = self._find(local.group_id, request.subscription)[1]
+        return await browse(local, leader.queue, PacedFilter(leader.settings()), request)
 
     async def _cancel(
         self, local: LocalReplica, request: pb.CancelRecordsRequest

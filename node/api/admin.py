@@ -11,7 +11,7 @@ from node.api.admission import Admission
 from node.api.connections import ConnectionApi
 from node.api.context import RequestContext
 from node.api.definitions import DefinitionsApi
-from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, CREATE_TOPIC, AccessRule
+from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, CREATE_TOPIC, AccessRule, denied
 from node.api.stream_keys import StreamKeysApi
 from node.api.topology import TopologyApi
 from node.api.trace_access import redact, trace_rule
@@ -196,7 +196,11 @@ class AdminApi:
         is_open = request.subscription and not (request.source_topic or request.allowed_topics)
         if is_open and not context.has(Permission(Action.ADMIN)):
             name = request.dead_letter_topic or request.selection.dead_letter_topic
-            request.allowed_topics.extend(sources_of(self._catalog, context.qualify(name)))
+            sources = sources_of(self._catalog, context.qualify(name))
+            if not all(map(context.may_list, sources)):  # The denial must not name such a topic.
+                who = context.principal.name
+                raise denied(f"{who} lacks the right 'produce' on a source of {name}")
+            request.allowed_topics.extend(sources)
         if request.allowed_topics:
             yield from AccessRule(Action.PRODUCE, "allowed_topics")(request, context)
         else:

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.api.reply_topics import ReplyRule
 from node.api.rules import AccessRule, Rule, missing_right
 from node.api.ticket import Ticket
 from node.auth.audit import AuditLog
@@ -53,6 +54,7 @@ class Admission:
         self.is_enabled = options.mode is not AuthMode.DISABLED
         self.catalog = access.catalog
         self.authorizer = Authorizer(access.catalog)
+        self.reply_rule = ReplyRule(access.catalog)
         self.quotas = PrincipalQuotas(access.catalog, counters)
         self.challenge = authenticator.challenge
         self._access = access

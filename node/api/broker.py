@@ -29,6 +29,7 @@ from node.api.security import SecurityApi
 from node.api.sessions import own_session
 from node.api.stream_entries import StreamEntriesApi
 from node.api.stream_groups import StreamGroupApi
+from node.api.ticket import Ticket
 from node.api.transactions import TransactionApi
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
@@ -186,7 +187,9 @@ class BrokerApi:
         with AS_REFUSALS, await self._admission.admit("Ack", context) as ticket:
             rule = _CONSUME if request.topic else _receipt_rule
             await self._consume.resolve_receipts(request, context)
-            await self._admission.authorize(ticket, request, rule)
+            await self._admission.authorize(
+                ticket, request, rule, self._admission.reply_rule.of_settlements
+            )
             return await self._consume.ack(request, context)
 
     async def _ack_rule(self, request: pb.AckRequest, call: Call) -> Rule:
@@ -210,10 +213,22 @@ class BrokerApi:
             send = partial(_send_counted, send, context.client)
             if context.authorizer is not None:
                 send = partial(self._send_paced, send, context)
+                requests = self._checked(requests, ticket, first.open.topic)
             listed = context.client.streaming
             await ticket.guard(
                 partial(self._consume.consume, first.open, requests, send, context, listed)
             )
+
+    async def _checked(
+        self, requests: AsyncIterator[pb.ConsumeRequest], ticket: Ticket, topic: str
+    ) -> AsyncIterator[pb.ConsumeRequest]:
+        """Ends the stream if a dead letter would get a reply address that is denied."""
+        async for request in requests:
+            if letters := [one for one in request.settle.settlements if one.dead_letter.headers]:
+                rule = self._admission.reply_rule.of_settlements
+                acks = pb.AckRequest(topic=topic, settlements=letters)
+                await self._admission.authorize(ticket, acks, rule)
+            yield request
 
     async def _send_paced(
         self, send: Send[wire.ConsumeResponse], context: RequestContext, event: wire.ConsumeResponse

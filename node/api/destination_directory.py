@@ -6,7 +6,7 @@ import json
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import NamedTuple
 
 from node.metadata.catalog import TopicCatalog
@@ -35,6 +35,16 @@ def is_pattern(name: str) -> bool:
 
 def literal_start(pattern: str) -> str:
     return pattern.partition("*")[0].partition(">")[0]
+
+
+def with_further_word(pattern: str) -> str:
+    """Turns `a.>`, which also matches `a` itself, into `a.*.>`. Other patterns stay as they are."""
+    start = literal_start(pattern)
+    return (
+        f"{start}*.>"
+        if start.endswith(".") and pattern[len(start) :].startswith(">") and is_pattern(pattern)
+        else pattern
+    )
 
 
 def matches(pattern: str, name: str) -> bool:
@@ -68,6 +78,17 @@ class Subscriber:
 
     def covers(self, topic: str) -> bool:
         return any(matches(pattern, topic) for pattern in self.topics)
+
+    def serves(self, wanted: Subscriber) -> bool:
+        """Returns whether this stored definition is the one that a client asks for."""
+        return (
+            replace(wanted, topics=self.topics) == self
+            and len(self.topics) == len(wanted.topics)
+            and all(
+                own in (asked, with_further_word(asked))
+                for own, asked in zip(self.topics, wanted.topics, strict=True)
+            )
+        )
 
     def member(self, topic: str) -> Subscriber:
         return Subscriber(name=self.prefix + topic, topics=(topic,), selector=self.selector)
@@ -148,8 +169,16 @@ class DestinationDirectory:
             if (queue := self.queue(namespace, name)) is not None:
                 yield queue
 
-    def exclusive_names(self, namespace: str) -> list[str]:
-        targets = self._transient.all()
+    def has_name_beginning(self, namespace: str, start: str) -> bool:
+        """Returns whether the name of a topic or of a replicated queue begins like this."""
+        for names in self._names_in(namespace):
+            place = bisect_left(names, start)
+            if place < len(names) and names[place].startswith(start):
+                return True
+        return False
+
+    def temporary_names(self, namespace: str) -> list[str]:
+        targets = (target for target in self._transient.all() if target.is_temporary)
         return [target.name for target in targets if namespace_of(target.key) == namespace]
 
     def members(self, namespace: str, subscriber: Subscriber) -> dict[str, NamedQueue | None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -23,9 +24,11 @@ from node.api.destination_directory import (
     is_pattern,
     literal_start,
     subscriber_of,
+    with_further_word,
 )
 from node.api.following import FollowingApi
 from node.api.named_queues import NamedQueueApi
+from node.api.queue_rights import with_chosen_name
 from node.api.rules import CREATE_TOPIC, AccessRule, denied, missing_right
 from node.auth.permissions import Action, Permission
 from node.consume.dead_letters.exchange_router import DeadLetterRouter, dead_letter
@@ -160,8 +163,53 @@ class DestinationApi:
     def may_consume(self, topic: str, subscription: str | None, context: RequestContext) -> bool:
         return self._allows(context, Permission(Action.CONSUME, topic, subscription))
 
+    def may_see_subscriber(self, subscriber: Subscriber, context: RequestContext) -> bool:
+        needed = self._subscriber_rights(subscriber, context)
+        return any(self._allows(context, replace(one, action=Action.DESCRIBE)) for one in needed)
+
+    def visible_names(self, pattern: str, context: RequestContext, *, of_topics: bool) -> list[str]:
+        """Returns the matching topics or queues on which the caller has any right."""
+        directory, namespace = self.directory, context.namespace
+        if of_topics:
+            found = (
+                (name, _seeing(one.name)) for name, one in directory.topics(namespace, pattern)
+            )
+        else:
+            queues = directory.queues(namespace, pattern)
+            found = ((one.name, _seeing(one.topic, one.subscription)) for one in queues)
+        return [name for name, needed in found if self._allows(context, needed)]
+
+    async def require_visible(
+        self,
+        name: str,
+        action: Action,
+        context: RequestContext,
+        *,
+        is_topic: bool,
+        subscriber: Subscriber | None = None,
+    ) -> None:
+        """Denies the action unless the caller has some right on the name or on what it means."""
+
+        def rule(_request: object, _context: object) -> list[Permission]:
+            directory, namespace, key = self.directory, context.namespace, _key(name, context)
+            rights = [Permission(Action.CREATE, key), _seeing(key)]
+            if is_topic:
+                rights.append(_seeing(directory.topic_resource(namespace, name)))
+            elif (queue := directory.queue(namespace, name)) is not None:
+                rights.append(_seeing(queue.topic, queue.subscription))
+            if subscriber is not None:
+                rights += self._subscriber_rights(subscriber, context)
+                rights.append(_seeing(_key(name + DIRECT_SUFFIX, context)))
+            needed = Permission(action, key, is_for_sending=action is Action.PRODUCE)
+            return [] if any(map(context.has, rights)) else [needed]
+
+        if self._admission.is_enabled and reply_target(name) is None:
+            operation = "Publish" if action is Action.PRODUCE else "Consume"
+            with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
+                await self._admission.authorize(ticket, None, rule)
+
     def require_consuming(self, queue: NamedQueue, context: RequestContext) -> None:
-        needed = Permission(Action.CONSUME, queue.topic, queue.subscription)
+        needed = Permission(Action.CONSUME, queue.topic, queue.subscription, alias=queue.key)
         if not self._allows(context, needed):
             refused = missing_right(context, needed)
             self._admission.record_denial("BrowseRecords", context, refused)
@@ -268,7 +316,11 @@ class DestinationApi:
             for name in subscriber.topics:
                 if not is_pattern(name):
                     topic = (await self.open_topic(name, context)).name
-            spec = _subscriber_spec(subscriber, "" if subscriber.has_members else topic, start)
+            allowed = replace(
+                subscriber,
+                topics=tuple(self._allowed_part(one, context) for one in subscriber.topics),
+            )
+            spec = _subscriber_spec(allowed, "" if subscriber.has_members else topic, start)
             queue = await self._change(
                 "DeclareQueue",
                 _key(subscriber.name, context),
@@ -322,8 +374,9 @@ class DestinationApi:
             await delete(subscriber.name)
             await delete_members()
 
-        needed = self._subscriber_rights(subscriber, context)
-        await self._change("DeleteQueue", _key(subscriber.name, context), needed, context, run)
+        key = _key(subscriber.name, context)
+        needed = [replace(one, alias=key) for one in self._subscriber_rights(subscriber, context)]
+        await self._change("DeleteQueue", key, needed, context, run)
 
     # --- what belongs to a connection ------------------------------------------------------------
 
@@ -421,7 +474,7 @@ class DestinationApi:
             await self.open_dead_letter_queue(context)
         key, declarations = _key(name, context), self._queues.declarations
         for _ in range(_ATTEMPTS_MAX):
-            queue = await declarations.declare(key, name, spec, context)
+            queue = await declarations.declare(key, name, with_chosen_name(key, spec), context)
             if queue := queue or await declarations.find(key, context, fresh=True):
                 await self._routing.barrier.spread()
                 return queue
@@ -470,6 +523,16 @@ class DestinationApi:
         with AS_REFUSALS:
             await self._declare(member.name, _subscriber_spec(member, topic.name, start), context)
 
+    def _allowed_part(self, pattern: str, context: RequestContext) -> str:
+        """An entry on `a.*` suffices for the pattern `a.>`, but does not cover the topic `a`."""
+        if (narrower := with_further_word(pattern)) == pattern:
+            return pattern
+        name = literal_start(pattern).removesuffix(".")
+        is_allowed = not name or self.may_consume(
+            self.directory.topic_resource(context.namespace, name), None, context
+        )
+        return pattern if is_allowed else narrower
+
     def _subscriber_rights(
         self, subscriber: Subscriber, context: RequestContext
     ) -> list[Permission]:
@@ -482,6 +545,10 @@ class DestinationApi:
             subscription = None if subscriber.has_members else escape(subscriber.name)
             needed.append(Permission(Action.CONSUME, resource, subscription))
         return needed
+
+
+def _seeing(topic: str, subscription: str | None = None) -> Permission:
+    return Permission(Action.DESCRIBE, topic, subscription, via_subscription=subscription is None)
 
 
 def _key(name: str, context: RequestContext) -> str:

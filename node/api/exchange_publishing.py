@@ -11,7 +11,7 @@ from functools import partial
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import require
 from node.api.exchange_rights import exchange_right
-from node.api.reply_topics import may_name_reply, reply_topic_rule
+from node.api.reply_topics import may_name_reply
 from node.api.rules import denied
 from node.api.ticket import Ticket
 from node.auth.namespace_usage import NamespaceUsage
@@ -163,14 +163,14 @@ class ExchangePublisher:
         if not self._is_current() or self._ticket.revocation is not None:
             return False
         is_free = self._context.authorizer is None
-        return is_free or all(map(self._context.has, _sending_rights(route.destinations)))
+        return is_free or all(map(self._context.has, _sending_rights(route)))
 
     async def admit(self, route: Route) -> None:
         """Raises RequestRefused unless the caller may send to the topic or queue."""
         if self._ticket.revocation is not None:
             raise RequestRefused.from_error(self._ticket.revocation.error)
         with AS_REFUSALS:
-            needed = _sending_rights(route.destinations)
+            needed = _sending_rights(route)
             await self._admission.authorize(self._ticket, None, lambda *_: needed)
             self._ticket.permissions.clear()
 
@@ -289,21 +289,21 @@ class ExchangePublisher:
             yield exchange_right(Action.PRODUCE, self._namespace, exchange)
             return
         for name in keys:
-            # Only those who received a request know its reply address.
-            if reply_target(name) is None:
-                with suppress(RequestRefused):  # No queue can have this name.
-                    key = resource_of(self._namespace, name)
-                    if (queue := self._router.queue(key)) is not None:
-                        yield from _sending_rights([queue])
-                    else:  # A late reply is dropped rather than denied.
-                        yield _sending_right(key, is_temporary=name.startswith(TEMPORARY_SCHEMES))
+            with suppress(RequestRefused):  # No queue can have this name.
+                key = resource_of(self._namespace, name)
+                if (queue := self._router.queue(key)) is not None:
+                    yield _sending_right(queue, key)
+                # Only those who received a request know its reply address.
+                elif reply_target(name) is None:
+                    is_late = name.startswith(TEMPORARY_SCHEMES)  # It is dropped, not denied.
+                    yield Permission(Action.PRODUCE, key, is_for_sending=True, is_temporary=is_late)
 
     def _reply_denial(self, data: bytes) -> RequestRefused | None:
         if not may_name_reply(data):
             return None
         received = ReceivedProduce(wire.ProduceRequest(), batch_of([data]))
         try:
-            reply_topic_rule(self._admission.catalog, received, self._context)
+            self._admission.reply_rule(received, self._context)
         except (RequestRefused, BatchRefused) as failure:
             refused = refused_of(failure)
             self._admission.record_denial(self._ticket.operation, self._context, refused)
@@ -311,13 +311,12 @@ class ExchangePublisher:
         return None
 
 
-def _sending_rights(queues: Sequence[RoutedQueue]) -> list[Permission]:
-    return [
-        _sending_right(one.resource, is_temporary=bool(one.target and one.target.is_temporary))
-        for one in queues
-        if one.resource
-    ]
+def _sending_rights(route: Route) -> list[Permission]:
+    return [_sending_right(one) for one in route.destinations if one.resource]
 
 
-def _sending_right(resource: str, *, is_temporary: bool) -> Permission:
-    return Permission(Action.PRODUCE, resource, is_for_sending=True, is_temporary=is_temporary)
+def _sending_right(queue: RoutedQueue, key: str = "") -> Permission:
+    is_temporary = queue.target is not None and queue.target.is_temporary
+    return Permission(
+        Action.PRODUCE, queue.resource, is_for_sending=True, is_temporary=is_temporary, alias=key
+    )

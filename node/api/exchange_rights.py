@@ -45,7 +45,7 @@ def dead_letter_rights(
     key = resource_of(namespace, config.dead_letter_routing_key)
     queue = catalog.object_by_name(QUEUE_KIND, key)
     topic = None if queue is None else catalog.topic_by_id(queue.topic_id)
-    yield Permission(Action.PRODUCE, key if topic is None else topic.name)
+    yield Permission(Action.PRODUCE, key if topic is None else topic.name, alias=key)
 
 
 def describe_right(queue: RoutedQueue) -> Permission:

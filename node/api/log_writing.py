@@ -9,7 +9,6 @@ from typing import NamedTuple
 from cluster import features
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
-from node.api.reply_topics import reply_topic_rule
 from node.api.rules import AccessRule, denied
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.options import AuthMode
@@ -121,7 +120,7 @@ class LogWritingApi:
             received = ReceivedProduce(request, batch)
             if context.authorizer is not None:
                 await self._admission.authorize(ticket, request, _PRODUCE)
-                await self._admission.authorize(ticket, received, self._reply_rule)
+                await self._admission.authorize(ticket, received, self._admission.reply_rule)
             transaction = None if sequence is None else sequence.transaction
             if sequence is not None:
                 if transaction is None:
@@ -137,11 +136,6 @@ class LogWritingApi:
         if not self._is_owned(sequence.token, context):
             raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
         await self._router.ensure_cluster_version(features.SELF_FENCING)
-
-    def _reply_rule(
-        self, received: ReceivedProduce, context: RequestContext
-    ) -> tuple[Permission, ...]:
-        return reply_topic_rule(self._admission.catalog, received, context)
 
     def _owner_rule(
         self, sequence: SelfFencedSequence, context: RequestContext

@@ -8,7 +8,7 @@ from functools import partial
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.member_queues import MemberQueues
-from node.api.queue_rights import forwarding_rights, queue_right, require_on_queue
+from node.api.queue_rights import forwarding_rights, queue_right, require_on_queue, with_chosen_name
 from node.auth.permissions import Action, Permission
 from node.metadata.topics.model import is_short_name, namespace_of
 from node.metadata.topics.names import escape
@@ -45,11 +45,17 @@ class NamedQueueApi:
         request: pb.DeclareQueueRequest,
         context: RequestContext,
         owner: QueueOwner | None = None,
+        *,
+        is_server_named: bool = False,
     ) -> pb.DeclareQueueResponse:
-        """Declares an exclusive queue if there is an `owner`, and otherwise a replicated one."""
+        """Declares an exclusive queue if there is an `owner`, and otherwise a replicated one.
+
+        An adapter sets `is_server_named` if it has generated the name.
+        """
         operation = "DeclareQueue" if owner is None else "DeclareExclusiveQueue"
-        call = self._admission.change(operation, partial(self._declare, owner), self._declare_rule)
-        return await call(request, context)
+        declare = partial(self._declare, owner, is_server_named)
+        rule = partial(self._declare_rule, is_server_named)
+        return await self._admission.change(operation, declare, rule)(request, context)
 
     async def get_queue(
         self, request: pb.GetQueueRequest, context: RequestContext, owner: QueueOwner | None = None
@@ -100,7 +106,7 @@ class NamedQueueApi:
     async def owns(self, name: str, context: RequestContext, owner: QueueOwner) -> bool:
         """Returns whether the owner has an exclusive queue of this name."""
         target = self._service.transient.find(context.namespace, name)
-        if target is None or target.is_mailbox:
+        if target is None or target.is_mailbox or not context.may_list(target.key):
             return False
         return (queue := await self.open(name, context, owner)) is not None and queue.is_exclusive
 
@@ -116,11 +122,16 @@ class NamedQueueApi:
     # --- admitted calls --------------------------------------------------------------------------
 
     async def _declare(
-        self, owner: QueueOwner | None, request: pb.DeclareQueueRequest, context: RequestContext
+        self,
+        owner: QueueOwner | None,
+        is_server_named: bool,
+        request: pb.DeclareQueueRequest,
+        context: RequestContext,
     ) -> pb.DeclareQueueResponse:
         key, check = _key(request, context), partial(require_on_queue, Action.ADMIN, context)
+        spec = spec_of(request) if is_server_named else with_chosen_name(key, spec_of(request))
         return await self._service.declare(
-            key, request.name, spec_of(request), context, owner=owner, check=check
+            key, request.name, spec, context, owner=owner, check=check
         )
 
     async def _get(
@@ -208,9 +219,13 @@ class NamedQueueApi:
         return rule
 
     def _declare_rule(
-        self, request: pb.DeclareQueueRequest, context: RequestContext
+        self, is_server_named: bool, request: pb.DeclareQueueRequest, context: RequestContext
     ) -> Iterator[Permission]:
-        yield from self._rule(Action.ADMIN)(request, context)
+        key = _key(request, context)
+        if (queue := self._service.known(key)) is None and not is_server_named:
+            yield Permission(Action.ADMIN, key)  # Anybody can compute a name with its own hash.
+        else:
+            yield queue_right(Action.ADMIN, key, queue, context)
         namespace = _namespace(request.namespace, context)
         yield from forwarding_rights(self._admission.catalog, namespace, request)
 

@@ -9,7 +9,6 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.connections import ClientActivity
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.producers import ProducerOwnership
-from node.api.reply_topics import reply_topic_rule
 from node.api.rules import AccessRule
 from node.api.ticket import Ticket
 from node.auth.namespace_usage import NamespaceUsage
@@ -48,7 +47,7 @@ class PublishApi:
         self._quotas = admission.quotas
         self._usage = usage
         self._rules = _PRODUCE, ownership.identity_rule
-        self._reply_rule = partial(reply_topic_rule, admission.catalog)
+        self._reply_rule = admission.reply_rule
 
     async def publish(
         self, received: ReceivedProduce, context: RequestContext
@@ -128,7 +127,7 @@ class PublisherApi:
         self._admission = admission
         self._quotas = admission.quotas
         self._usage = usage
-        self._reply_rule = partial(reply_topic_rule, admission.catalog)
+        self._reply_rule = admission.reply_rule
 
     async def publish(
         self,

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from node.api.changes import require
 from node.api.context import RequestContext
 from node.api.exchange_rights import dead_letter_rights
+from node.auth import server_named
 from node.auth.permissions import Action, Permission
 from node.metadata.topics.tables import TopicTables
 from node.queues.handle import QueueHandle
 from node.queues.replicated.directory import SUBSCRIPTION
+from node.queues.spec import QueueSpec
 from quorumq.v1 import queues_pb2 as pb
 
 
@@ -24,10 +27,17 @@ def queue_right(
     """
     topic, subscription = (queue.resource, queue.subscription) if queue else (key, SUBSCRIPTION)
     if action is not Action.ADMIN:
-        return Permission(action, topic, subscription)
+        return Permission(action, topic, subscription, alias=key)
     if context.authorizer is not None and context.authorizer.is_owner(context.principal, topic):
         return Permission(Action.CONSUME, topic, subscription)
-    return Permission(action, topic)
+    return Permission(action, topic, alias=key)
+
+
+def with_chosen_name(key: str, spec: QueueSpec) -> QueueSpec:
+    """Marks a queue whose name a client has chosen, if it could pass for a generated one."""
+    if not server_named.has_owner(key):
+        return spec
+    return replace(spec, attributes={**spec.attributes, server_named.CHOSEN_ATTRIBUTE: b""})
 
 
 def require_on_queue(action: Action, context: RequestContext, queue: QueueHandle) -> None:

@@ -10,7 +10,7 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change, require
 from node.api.context import RequestContext
 from node.api.named_queues import NamedQueueApi
-from node.api.queue_rights import queue_right, require_on_queue
+from node.api.queue_rights import queue_right, require_on_queue, with_chosen_name
 from node.auth.permissions import Action, Permission
 from node.metadata.topics.names import escape
 from node.queues.replicated.directory import NamedQueue as Queue
@@ -69,6 +69,7 @@ class QueueApi(NamedQueueApi):
         key = _key(name, context)
         config = _qualified(spec.subscription_config, context)
         spec = replace(spec, topic=context.qualify(spec.topic) or key, subscription_config=config)
+        spec = with_chosen_name(key, spec)
 
         def needs() -> Iterator[Permission]:
             yield Permission(Action.ADMIN, key)
@@ -110,7 +111,7 @@ class QueueApi(NamedQueueApi):
         audited = AuditedQueue(name=key)
 
         def checked(queue: Queue) -> QueueChange:
-            require(context, [Permission(Action.ADMIN, queue.topic)])
+            require(context, [Permission(Action.ADMIN, queue.topic, alias=key)])
             try:
                 wanted = change(queue)
             except Exception as error:  # Admission would report it as a bug.
@@ -166,7 +167,7 @@ class QueueApi(NamedQueueApi):
 
     def _admin_rights(self, key: str) -> tuple[Permission]:
         queue = self._directory.get(key)
-        return (Permission(Action.ADMIN, queue.topic if queue else key),)
+        return (Permission(Action.ADMIN, queue.topic if queue else key, alias=key),)
 
 
 def _key(name: str, context: RequestContext) -> str:
@@ -174,7 +175,7 @@ def _key(name: str, context: RequestContext) -> str:
 
 
 def _describe(queue: Queue) -> Permission:
-    return Permission(Action.DESCRIBE, queue.topic, queue.subscription)
+    return Permission(Action.DESCRIBE, queue.topic, queue.subscription, alias=queue.key)
 
 
 def _dead_letter_rights(config: SubscriptionConfig) -> Iterator[Permission]:

@@ -15,26 +15,44 @@ from itertools import islice
 from google.protobuf.message import DecodeError
 
 from node.api.context import RequestContext
-from node.api.destination_directory import TOPIC_SUFFIX
+from node.api.destination_directory import (
+    DIRECT_SUFFIX,
+    DURABLE_PREFIX,
+    TOPIC_SUFFIX,
+    DestinationDirectory,
+    is_pattern,
+    literal_start,
+)
 from node.api.records import WireProtocol
 from node.api.rules import denied
 from node.auth.permissions import Action, Permission
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects.model import QUEUE_KIND
-from node.metadata.topics.model import namespace_of
+from node.metadata.topics.model import is_topic_name, namespace_of
 from node.metadata.topics.names import escape
-from node.queues.transient.directory import TransientDirectory
+from node.queues.replicated.directory import QueueDirectory
+from node.queues.transient.directory import REPLY_PREFIX, TransientDirectory
+from node.records.batches import batch_of
 from node.records.compression import decompressed
 from node.records.ingest import HEADERS_PER_BATCH_MAX, parse
 from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
+from node.v1 import wire_pb2 as wire
 from node.v1.kafka_record_pb2 import KafkaRecordDetails
 from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
-from quorumq.v1.records_pb2 import Header
+from quorumq.v1.messaging_pb2 import AckRequest
+from quorumq.v1.records_pb2 import Header, Record
 
 _REPLY_TO = b"reply-to"
 _JMS_REPLY_TO = b"JMSReplyTo"  # See node/filters/jms_fields.py.
-_JMS_MEMBERS_MAX = 100
+_JMS_NAMES_MAX = 5_000  # of one batch
+_JMS_PREFIX = re.compile(r"(?:queue|topic)://|/(?:queue|topic)/")
+_JMS_SYNTAX = re.compile(rf"[,?\s\x00-\x20]|{_JMS_PREFIX.pattern}")
+# Java removes the characters up to the space from a name, and Python all white space.
+_BLANKS = "".join(one for one in map(chr, range(0x3001)) if one <= " " or one.isspace())
+# A URL or a mail address is never taken for a missing name.
+_PLAIN_NAME = re.compile(r"([A-Za-z0-9]{1,200}[._:-])[^@,?/]{0,200}(?<!\s)")
+_EXCHANGE_FORM = re.compile(r"(?:(?:direct|fanout|topic|headers)://)?[^/]+/(?!/)")
 _AMQP, _KAFKA, _SQS = (WireProtocol[name].value for name in ("AMQP", "KAFKA", "SQS"))
 # These are bits of the first byte of AMQP's property flags. Each property before `reply_to` is
 # listed with the size of its length prefix and its fixed size.
@@ -44,29 +62,114 @@ _AMQP_FIELD = re.compile(rb"\x08reply-to[Sx]\x00\x00(?=(..))", re.DOTALL)
 _SQS_JSON_AT = 18
 
 
-def reply_topic_rule(
-    catalog: TopicCatalog, received: ReceivedProduce, context: RequestContext
-) -> tuple[Permission, ...]:
+class ReplyRule:
     """Denies a batch whose reply address names a topic, a queue or an exchange that the caller can
-    neither consume from nor produce to. Other addresses are the application's own affair."""
-    addresses = _reply_addresses(bytes(received.batch or b""))
-    # An AMQP or SQS responder resolves the address in the namespace of the request's queue.
-    target = namespace_of(context.qualify(received.request.topic)) or context.namespace
-    for namespace in dict.fromkeys((context.namespace, target)):
-        for address in _with_jms_members(addresses):
-            for resource in _resources(catalog, namespace, address):
-                is_temporary = _is_temporary(catalog, resource)
-                if not (
-                    context.has(Permission(Action.CONSUME, resource, via_subscription=True))
-                    or context.has(Permission(Action.PRODUCE, resource, is_temporary=is_temporary))
-                ):
-                    lacking, name = Permission(Action.CONSUME, resource), context.principal.name
-                    raise denied(f"{name} lacks the right {lacking}, named in reply-to")
-    return ()
+    neither consume from nor produce to.
+
+    Clients also send addresses that name nothing, as Celery does with every task, and those pass.
+    To keep that from revealing which names exist, a missing name is treated like an existing one if
+    another name begins with the same word.
+    """
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._transient = TransientDirectory(catalog)
+        self._directory = DestinationDirectory(catalog, QueueDirectory(catalog), self._transient)
+
+    def __call__(
+        self, received: ReceivedProduce, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        if not (addresses := _reply_addresses(bytes(received.batch or b""))):
+            return ()
+        # An AMQP or SQS responder resolves the address in the namespace of the request's queue.
+        target = namespace_of(context.qualify(received.request.topic)) or context.namespace
+        for address, name in _readings(addresses):
+            for namespace in dict.fromkeys((context.namespace, target)):
+                for resource in self._resources(namespace, name, "topic" in address):
+                    if not self._may_use(resource, context):
+                        who, what = context.principal.name, address[:200]
+                        text = f"{who} lacks the right 'consume' on {what}, named in reply-to"
+                        raise denied(text)
+        return ()
+
+    def of_settlements(
+        self, request: AckRequest, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        """Is the rule for the headers that a consumer adds to its dead letters."""
+        letters = (one.dead_letter for one in request.settlements if one.HasField("dead_letter"))
+        records = (Record(headers=letter.headers).SerializeToString() for letter in letters)
+        if not (named := list(filter(may_name_reply, records))):
+            return ()
+        return self(
+            ReceivedProduce(wire.ProduceRequest(topic=request.topic), batch_of(named)), context
+        )
+
+    def _may_use(self, resource: str, context: RequestContext) -> bool:
+        if context.has(Permission(Action.CONSUME, resource, via_subscription=resource[-1] != "*")):
+            return True
+        is_temporary = False
+        if (queue := self._transient.get(resource)) is not None:
+            is_temporary = queue.is_temporary and self._catalog.topic_by_name(resource) is None
+        return context.has(Permission(Action.PRODUCE, resource, is_temporary=is_temporary))
+
+    def _resources(self, namespace: str, name: str, may_be_topic: bool) -> Iterator[str]:
+        """Yields the names that ACL entries have for the things that an address may mean."""
+        if is_pattern(name) and "," not in name and not _JMS_PREFIX.match(name):
+            # Escaping changes a name after its first word, and `>` also matches no word at all.
+            word, dot, _ = literal_start(name).partition(".")
+            yield f"{namespace}/{word}{dot}*"
+            name = name.partition(".>")[0]
+        topic = name if "/" in name else f"{namespace}/{name}"
+        if self._catalog.topic_by_name(topic) is not None or self._hides(namespace, topic):
+            yield topic
+        yield from self._queue_resources(namespace, name)
+        # The messages of a JMS client may go to one of these instead.
+        for suffix in (DIRECT_SUFFIX, TOPIC_SUFFIX) if may_be_topic else (DIRECT_SUFFIX,):
+            yield from self._queue_resources(namespace, name + suffix, must_exist=True)
+        if "/" in name:
+            # Spring AMQP reads `exchange/key`, and RabbitMQ's Java client `type://exchange/key`.
+            exchange, _, key = name.split("://", 1)[-1].partition("/")
+            if not exchange:
+                yield from self._queue_resources(namespace, key)
+            elif self._catalog.exchange(namespace, exchange) or (
+                _EXCHANGE_FORM.match(name) and self._is_near(namespace, exchange)
+            ):
+                yield f"{namespace}/{escape(exchange)}"
+
+    def _queue_resources(
+        self, namespace: str, name: str, *, must_exist: bool = False
+    ) -> Iterator[str]:
+        try:
+            key = f"{namespace}/{escape(name)}"
+        except RequestRefused:  # No queue can have this name.
+            return
+        if (stored := self._catalog.object_by_name(QUEUE_KIND, key)) is not None:
+            topic = self._catalog.topic_by_id(stored.topic_id)
+            yield key if topic is None else topic.name
+        elif self._catalog.topic_by_name(key) is not None or (
+            not must_exist and self._is_near(namespace, name)
+        ):
+            yield key
+
+    def _hides(self, namespace: str, topic: str) -> bool:
+        """Returns whether the full name of a missing topic must pass for an existing one."""
+        other, _, name = topic.partition("/")
+        if not is_topic_name(topic):
+            return False
+        if other == namespace:
+            return self._is_near(namespace, name)
+        return self._catalog.has_topics_in(other)
+
+    def _is_near(self, namespace: str, name: str) -> bool:
+        """Returns whether a topic or a replicated queue begins with the same word."""
+        plain = _PLAIN_NAME.fullmatch(name)
+        if plain is None or name.startswith(REPLY_PREFIX.removesuffix(".")):
+            return False
+        return plain[1] == DURABLE_PREFIX or self._directory.has_name_beginning(namespace, plain[1])
 
 
 def may_name_reply(record: bytes) -> bool:
-    """Returns False if `reply_topic_rule` need not see a serialized record."""
+    """Returns False if `ReplyRule` need not see a serialized record."""
     if _REPLY_TO in record or _JMS_REPLY_TO in record:
         return True
     try:
@@ -76,48 +179,25 @@ def may_name_reply(record: bytes) -> bool:
     return any(any(_hidden_addresses(data)) for data in columns.protocol_data)
 
 
-def _with_jms_members(addresses: list[str]) -> Iterator[str]:
-    """Adds the names that an ActiveMQ responder reads in an address, which may be a list."""
+def _readings(addresses: list[str]) -> Iterator[tuple[str, str]]:
+    """Yields each address with itself, and with each name that ActiveMQ's clients read in it.
+
+    For them it is a list, and each hop may remove blanks, a prefix or the options from a member.
+    """
+    left = _JMS_NAMES_MAX
     for address in addresses:
-        yield address
-        if "," in address or "://" in address or address != address.strip():
-            for member in address.split(",", _JMS_MEMBERS_MAX):
-                name = member.strip().removeprefix("queue://").removeprefix("topic://").strip()
-                yield name
-                yield name + TOPIC_SUFFIX
-
-
-def _resources(catalog: TopicCatalog, namespace: str, address: str) -> Iterator[str]:
-    """Yields the names that ACL entries have for the existing things that an address may mean."""
-    topic = address if "/" in address else f"{namespace}/{address}"
-    if catalog.topic_by_name(topic) is not None:
-        yield topic
-    if (queue := _queue_resource(catalog, namespace, address)) is not None:
-        yield queue
-    elif "/" in address:
-        # Spring AMQP reads `exchange/key`, and RabbitMQ's Java client `type://exchange/key`.
-        exchange, _, key = address.split("://", 1)[-1].partition("/")
-        if exchange and catalog.exchange(namespace, exchange) is not None:
-            yield f"{namespace}/{escape(exchange)}"
-        elif not exchange and (queue := _queue_resource(catalog, namespace, key)) is not None:
-            yield queue
-
-
-def _queue_resource(catalog: TopicCatalog, namespace: str, name: str) -> str | None:
-    try:
-        key = f"{namespace}/{escape(name)}"
-    except RequestRefused:  # No queue can have this name.
-        return None
-    if (stored := catalog.object_by_name(QUEUE_KIND, key)) is None:
-        return None if catalog.topic_by_name(key) is None else key
-    topic = catalog.topic_by_id(stored.topic_id)
-    return key if topic is None else topic.name
-
-
-def _is_temporary(catalog: TopicCatalog, resource: str) -> bool:
-    """Returns whether a temporary destination has the name, and no topic shares it."""
-    target = TransientDirectory(catalog).get(resource)
-    return target is not None and target.is_temporary and catalog.topic_by_name(resource) is None
+        yield address, address
+        for member in address.split(",", left) if _JMS_SYNTAX.search(address) else ():
+            name = member.partition("?")[0]
+            while True:
+                if (left := left - 1) < 0:
+                    text = f"the reply addresses list more than {_JMS_NAMES_MAX} destinations"
+                    raise RequestRefused("BATCH_TOO_LARGE", text)
+                name = name.strip(_BLANKS)
+                yield address, name
+                if (prefix := _JMS_PREFIX.match(name)) is None:
+                    break
+                name = name[prefix.end() :]
 
 
 def _reply_addresses(batch: bytes) -> list[str]:
@@ -164,3 +244,9 @@ def _amqp_property(data: bytes) -> bytes:
         if data[1] & flag:
             at += prefix_size + fixed_size + int.from_bytes(data[at : at + prefix_size])
     return data[at + 1 : at + 1 + int.from_bytes(data[at : at + 1])]
+
+
+def reply_topic_rule(
+    catalog: TopicCatalog, received: ReceivedProduce, context: RequestContext
+) -> tuple[Permission, ...]:
+    return ReplyRule(catalog)(received, context)

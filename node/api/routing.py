@@ -174,7 +174,8 @@ class RoutingApi:
         for row in rows:
             if row.queue_key:
                 queue = self._core.router.queue(row.queue_key)
-                yield Permission(Action.PRODUCE, queue.resource if queue else row.queue_key)
+                resource = queue.resource if queue else row.queue_key
+                yield Permission(Action.PRODUCE, resource, alias=row.queue_key)
             else:
                 yield exchange_right(Action.PRODUCE, row.namespace, row.destination)
             yield exchange_right(Action.CONSUME, row.namespace, row.source)

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from node.api.context import RequestContext
 from node.auth.permissions import Action, Permission
+from node.queues.replicated.directory import SUBSCRIPTION
 from node.rpc.errors import RequestRefused
 
 # A rule returns the permissions that a request needs, or raises RequestRefused to deny it.
@@ -67,6 +68,10 @@ def denied(message: str) -> RequestRefused:
 
 
 def missing_right(context: RequestContext, permission: Permission) -> RequestRefused:
+    """Does not reveal what stands behind a name, unless the caller may describe that."""
+    if permission.alias and not context.may_list(permission.topic, permission.subscription):
+        subscription = permission.subscription and SUBSCRIPTION
+        permission = Permission(permission.action, permission.alias, subscription)
     return denied(f"{context.principal.name} lacks the right {permission}")
 
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from node.api.admission import Admission
 from node.api.context import RequestContext
 from node.api.rules import denied
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, AuthMethod, Permission, Principal
 from node.auth.quotas import Traffic
+from node.consume.queue.coverage import is_excluded
+from node.metadata.topics.subscription_settings import queue_settings
+from node.metadata.topics.tables import TopicTables
 from node.schedules.directory import Schedule
 from node.v1.schedules_pb2 import ScheduleCreator
+from quorumq.v1.records_pb2 import Record
 
 
 def creator_of(principal: Principal) -> ScheduleCreator:
@@ -17,8 +23,8 @@ def creator_of(principal: Principal) -> ScheduleCreator:
     return ScheduleCreator(name=name, method=principal.method.value, groups=principal.groups)
 
 
-def sending_right(topic: str) -> Permission:
-    return Permission(Action.PRODUCE, topic, is_for_sending=True)
+def sending_right(topic: str, alias: str = "") -> Permission:
+    return Permission(Action.PRODUCE, topic, is_for_sending=True, alias=alias)
 
 
 def may_see(schedule: Schedule, context: RequestContext) -> bool:
@@ -26,9 +32,18 @@ def may_see(schedule: Schedule, context: RequestContext) -> bool:
     return is_own or context.may_list(schedule.topic, schedule.subscription or None)
 
 
-def may_read_record(schedule: Schedule, context: RequestContext) -> bool:
-    right = Permission(Action.CONSUME, schedule.topic, schedule.subscription or None)
-    return schedule.creator == context.principal.name or context.has(right)
+async def may_read_record(
+    catalog: TopicTables, schedule: Schedule, context: RequestContext
+) -> bool:
+    """A right on the target's subscription suffices if its filters admit the record."""
+    is_own = schedule.creator == context.principal.name
+    if is_own or context.has(Permission(Action.CONSUME, schedule.topic)):
+        return True
+    row = catalog.subscription_by_id(schedule.row.subscription_id)
+    if row is None or not context.has(Permission(Action.CONSUME, schedule.topic, row.name)):
+        return False
+    await asyncio.sleep(0)  # A page may have many records to match.
+    return not is_excluded(queue_settings(row.settings), Record.FromString(schedule.stored.record))
 
 
 def check_cancellation(context: RequestContext, schedule: Schedule) -> None:

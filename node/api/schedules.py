@@ -11,7 +11,6 @@ from node.api.admission import Admission
 from node.api.changes import require
 from node.api.context import RequestContext
 from node.api.pending_schedules import PendingSchedules
-from node.api.reply_topics import reply_topic_rule
 from node.api.rules import AUTHENTICATED
 from node.api.topology_listing import namespace_in
 from node.api.transaction_callers import session_caller
@@ -79,14 +78,14 @@ class ScheduleApi:
     ) -> Iterator[Permission]:
         """The name of a queue that this node does not know counts as a topic name."""
         _qualify(request, context)
-        topic = request.topic
+        topic = key = request.topic
         if request.HasField("queue"):
             key = f"{request.namespace}/{escape(request.queue)}"
             topic = queue.topic if (queue := self._service.queues.get(key)) else key
-        yield rights.sending_right(topic)
+        yield rights.sending_right(topic, key)
         batch = batch_of([request.record.SerializeToString()])
         received = ReceivedProduce(wire.ProduceRequest(topic=topic), batch)
-        yield from reply_topic_rule(self._admission.catalog, received, context)
+        yield from self._admission.reply_rule(received, context)
 
     async def _create(
         self, request: pb.CreateScheduleRequest, context: RequestContext
@@ -126,9 +125,10 @@ class ScheduleApi:
             sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
         )
         response, size = pb.ListSchedulesResponse(next_page_token=token), 0
+        catalog = self._admission.catalog
         for schedule in chosen:
             info = _info(schedule)
-            if request.with_records and rights.may_read_record(schedule, context):
+            if request.with_records and await rights.may_read_record(catalog, schedule, context):
                 info.record.SetInParent()
                 info.record.MergeFromString(schedule.stored.record)
                 size += info.record_bytes

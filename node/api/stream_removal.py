@@ -28,7 +28,8 @@ async def authorize_removal(
         name = full_name(ticket.context.qualify(name))
 
         def rule(_request: object, _context: object) -> list[Permission]:
-            return _rights(name, found or admission.catalog.topic_by_name(name))
+            known = admission.catalog.topic_by_name(name) if ticket.context.may_list(name) else None
+            return _rights(name, found or known)
 
         await admission.authorize(ticket, None, rule)
 

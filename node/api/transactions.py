@@ -11,7 +11,6 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.exchange_publishing import PATIENCE_S, ExchangePublisher, RoutedMessage
 from node.api.fenced_transactions import FencedTransactionApi, ProducerEpoch
-from node.api.reply_topics import reply_topic_rule
 from node.api.routing import RoutingApi
 from node.api.rules import AUTHENTICATED, AccessRule, Rule, missing_right
 from node.api.ticket import Ticket
@@ -74,7 +73,7 @@ class TransactionApi:
         self._resolve_acks = resolve_acks
         self._admission = admission
         self._usage = usage
-        self._reply_rule = partial(reply_topic_rule, admission.catalog)
+        self._reply_rule = admission.reply_rule
         # These are the idle sessions of buffered transactions, each with its last number.
         self._sessions: list[tuple[str, int]] = []
         self.fenced = FencedTransactionApi(service.fenced, admission)
@@ -213,7 +212,8 @@ class TransactionApi:
                 received = ReceivedProduce(wire.ProduceRequest(topic=records.topic), batch)
                 await admission.authorize(ticket, received, self._reply_rule)
         for acks in step.acks:
-            await admission.authorize(ticket, acks, await self._resolve_acks(acks, context))
+            rule = await self._resolve_acks(acks, context)
+            await admission.authorize(ticket, acks, rule, self._reply_rule.of_settlements)
         for positions in step.positions:
             await admission.authorize(ticket, positions, _CONSUME)
 

@@ -61,13 +61,15 @@ class Authorizer:
         return [row.rule for name in names for row in self._catalog.acls_of(name)]
 
     def _is_server_named(self, resource: str) -> bool:
-        """The queue need not exist, but its name must not be that of an ordinary topic."""
+        """The queue need not exist, but its name must not be that of an ordinary topic or queue."""
         if not server_named.has_owner(resource):
             return False
         if (topic := self._catalog.topic_by_name(resource)) is None:
             return True
         queue = self._catalog.object_by_name(QUEUE_KIND, resource)
-        return queue is not None and queue.topic_id == topic.topic_id
+        if queue is None or queue.topic_id != topic.topic_id:
+            return False
+        return not server_named.is_chosen(queue.value)
 
     def _allows_owned(self, principal: Principal, permission: Permission, queue: str) -> bool:
         """Decides for a server-named queue. Its creator may use it, and anybody may reply to it,

@@ -57,6 +57,7 @@ class Permission:
     With `is_temporary`, the caller has found the name to be a temporary destination of ActiveMQ,
     which is open to all users of its namespace. A topic or an exchange can have the same name.
     With `transactional_id`, the resource is that id, and `topic` is None.
+    `alias` is the key of the queue that the caller named, if that was resolved to `topic`.
     """
 
     action: Action
@@ -66,6 +67,7 @@ class Permission:
     is_for_sending: bool = False
     transactional_id: str | None = None
     is_temporary: bool = False
+    alias: str = field(default="", compare=False)
 
     def __str__(self) -> str:
         resource = "the cluster" if self.topic is None else f"topic {self.topic[:401]}"

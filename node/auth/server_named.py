@@ -10,10 +10,16 @@ import hashlib
 import re
 from functools import lru_cache
 
+from google.protobuf.message import DecodeError
+
 from node.auth.permissions import AuthMethod, Principal
+from node.v1.objects_pb2 import QueueDefinition
 
 PREFIX = "amq.gen"
 
+# A queue with this attribute is an ordinary one. Earlier releases stored generated names without
+# any attribute, so it is the chosen names that are marked.
+CHOSEN_ATTRIBUTE = "chosen name"
 _SUFFIX_LENGTH = 24
 # Without the suffix, the queue is of an anonymous client or an earlier release, and has no owner.
 _OWNED = re.compile(rf"[^/]+/({re.escape(PREFIX)}-[\w-]{{22}})-([0-9a-f]{{{_SUFFIX_LENGTH}}})")
@@ -29,6 +35,15 @@ def owned_name(random_name: str, principal: Principal) -> str:
 def has_owner(resource: str) -> bool:
     """Takes a name with its namespace."""
     return PREFIX in resource and _OWNED.fullmatch(resource) is not None
+
+
+@lru_cache(maxsize=1_024)
+def is_chosen(definition: bytes) -> bool:
+    """Takes the stored object of a replicated queue."""
+    try:
+        return CHOSEN_ATTRIBUTE in QueueDefinition.FromString(definition).attributes
+    except DecodeError:  # Only a restore can store an unchecked value.
+        return True
 
 
 def is_owner(principal: Principal, resource: str) -> bool:

@@ -266,13 +266,13 @@ class ExchangeRouter:
                     yield 1
 
     def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
-        if (target := reply_target(name)) is not None:
-            return name, RoutedQueue(name, "", target=target)
         try:
             key = resource_of(namespace, name)
         except RequestRefused:  # No queue can have this name.
             return "", None
-        return key, self.queue(key)
+        if (queue := self.queue(key)) is None and (target := reply_target(name)) is not None:
+            return name, RoutedQueue(name, "", target=target)
+        return key, queue
 
     def _matching(
         self, exchange: StoredExchange, message: _Message, budget: StepBudget

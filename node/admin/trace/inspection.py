@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from node.admin.trace.transactions import prepared_waits, transaction_waits
-from node.admin.trace.waits import Subject, is_excluded, queue_waits
+from node.admin.trace.waits import Subject, queue_waits
 from node.consume.dead_letters.provenance import (
     append_of,
     details_of,
@@ -15,6 +15,7 @@ from node.consume.dead_letters.provenance import (
     is_given_up,
     redrive_of,
 )
+from node.consume.queue.coverage import is_excluded, precedes_start
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.entries.index import shown_id
 from node.metadata.catalog import TopicCatalog
@@ -238,7 +239,7 @@ class Inspection:
         topic = self._catalog.topic(self._local.topic)
         is_restored = topic is not None and bool(topic.restored_by)
         is_comparable = not (queue.seeks or stored.addressee or is_restored)
-        if is_comparable and self._precedes(row, queue, stored.row):
+        if is_comparable and precedes_start(row, queue, stored.row, self._offset):
             delivery.state = pb.TRACE_STATE_BEFORE_START
             return
         was_altered = row.settings_version > 1 or is_restored
@@ -266,21 +267,6 @@ class Inspection:
             f"It was {', '.join(causes[:-1])} or {causes[-1]}. The broker does not keep which, nor"
             " when, nor the attempts of a settled record."
         )
-
-    def _precedes(self, row: Subscription, queue: Queue, stored: RecordRow) -> bool:
-        """Returns whether the record lies before the position at which the queue was opened."""
-        if stored.entry_index > queue.number:  # The number is the index of the opening entry.
-            return False
-        start = messaging_pb2.StartPosition.FromString(row.start)
-        match start.WhichOneof("at"):
-            case "earliest":
-                return False
-            case "offset":
-                return self._offset < start.offset
-            case "time_ms":
-                return stored.append_time_ms < start.time_ms
-            case _:
-                return stored.append_time_ms <= row.created_at_ms
 
     async def _inspect_unsettled(
         self, delivery: pb.DeliveryTrace, subscription: Subscription, queue: Queue, stored: _Stored

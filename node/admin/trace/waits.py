@@ -9,9 +9,7 @@ from zlib import crc32
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.filters.jms_fields import selector_lookup
-from node.filters.records import record_predicate
 from node.filters.selector import compile_selector
-from node.filters.subjects import SubjectTrie
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
@@ -29,17 +27,6 @@ class Subject:
     row_id: int
     row: Waiting
     now_ms: int
-
-
-def is_excluded(settings: QueueSettings, record: records_pb2.Record) -> bool:
-    """Returns whether the current filters of a queue reject a record."""
-    if settings.subject_filter:
-        trie = SubjectTrie()
-        trie.add(settings.subject_filter)
-        if not trie.match(record.subject)[0]:
-            return True
-    is_wanted = record_predicate(settings.filter, settings.selector)
-    return is_wanted is not None and not is_wanted(record)
 
 
 def queue_waits(

@@ -129,6 +129,9 @@ class TopicTables(Tables):
         """Returns the topics of a namespace, in no particular order."""
         return list(self._topics_by_namespace.get(namespace, {}).values())
 
+    def has_topics_in(self, namespace: str) -> bool:
+        return bool(self._topics_by_namespace.get(namespace))
+
     def growing_topics(self) -> list[Topic]:
         """Returns the topics whose growth has begun and not finished."""
         return list(self._topics_by_growing.get(True, {}).values())

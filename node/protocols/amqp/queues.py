@@ -78,7 +78,10 @@ class QueueMethods:
         )
         request = pb.DeclareQueueRequest(name=name, namespace=context.namespace, config=config)
         owner = owner_of(api, connection) if method.exclusive else None
-        info = (await api.queues.declare_queue(request, context, owner)).queue
+        is_generated = not stripped(method.queue)
+        info = (
+            await api.queues.declare_queue(request, context, owner, is_server_named=is_generated)
+        ).queue
         return info.ready_messages, info.consumers
 
     async def purge(self, channel: ChannelLink, method: m.QueuePurge) -> m.QueuePurgeOk:

@@ -169,7 +169,8 @@ async def test_a_move_needs_the_right_to_produce_wherever_records_may_go(s):
     elsewhere = {"destination_topic": "shop/slow", "destination_subscription": "queue"}
     for topic, fields in ((TOPIC, {}), ("shop/slow", elsewhere)):
         wanted = {"dead_letter_topic": "shop/dead", "subscription": "review", **fields}
-        with refused(DENIED, f"'produce' on topic {topic}"):
+        named = f"topic {topic}" if fields else "a source of shop/dead"
+        with refused(DENIED, f"'produce' on {named}"):
             await s.api.admin.redrive(admin.RedriveRequest(**wanted), owner())
         await s.grant("owner", f"produce {topic}")
         started = await s.api.admin.redrive(admin.RedriveRequest(**wanted), owner())

@@ -13,6 +13,7 @@ from node.api.context import RequestContext
 from node.api.destination_directory import Subscriber, subscriber_of
 from node.api.named_queues import QueueLocked
 from node.api.transaction_buffer import TransactionBudget
+from node.auth.permissions import Action
 from node.filters.selector import Selector, SelectorError, compile_selector
 from node.protocols.activemq.destinations import committing, management
 from node.protocols.activemq.destinations.destination import Destination, Kind
@@ -30,7 +31,7 @@ from node.protocols.activemq.destinations.sending import Sender, SendListener
 from node.protocols.activemq.destinations.settling import Settlements
 from node.protocols.activemq.destinations.subscribing import Subscribing
 from node.protocols.activemq.destinations.subscription import Subscription
-from node.protocols.activemq.destinations.targets import SendTargets
+from node.protocols.activemq.destinations.targets import SendTargets, require_visible
 from node.protocols.activemq.destinations.temporaries import (
     OwnTemporaries,
     TemporaryListener,
@@ -185,7 +186,9 @@ class Client:
             stored = await self._parts.patiently(
                 partial(self._stored, durable_queue(client_id, name))
             )
-            if stored is None:
+            if stored is None or not self._api.may_see_subscriber(
+                stored, self._parts.new_context()
+            ):
                 text = f"No durable subscription exists for clientID: {client_id} and name: {name}"
                 raise DestinationError(Problem.INVALID_DESTINATION, text)
             await self._parts.patiently(partial(self._api.delete_subscriber, stored))
@@ -227,8 +230,7 @@ class Client:
 
     async def _remove_if_different(self, durable: Subscriber, context: RequestContext) -> None:
         """As JMS requires, another topic or selector replaces the subscription."""
-        if (stored := await self._stored(durable.name, context)) not in (None, durable):
-            assert stored is not None
+        if (stored := await self._stored(durable.name, context)) and not stored.serves(durable):
             await self._api.delete_subscriber(stored, context)
 
     # --- transactions ----------------------------------------------------------------------------
@@ -260,6 +262,8 @@ class Client:
         """Deletes queues that have no consumer, and topics that have no subscription."""
         with as_errors():
             for member in members_of(destination):
+                action = Action.DELETE if member.is_topic else Action.ADMIN
+                await self._parts.patiently(partial(require_visible, self._api, [member], action))
                 if member.is_temporary:
                     await self._temporaries.delete(member)
                 elif member.is_pattern:
@@ -272,11 +276,10 @@ class Client:
     def knows_temporary(self, destination: Destination) -> bool:
         """Returns whether a temporary destination exists, as far as this node knows."""
         try:
-            return (
-                self._api.directory.exclusive(self._parts.namespace, str(destination)) is not None
-            )
+            target = self._api.directory.exclusive(self._parts.namespace, str(destination))
         except RequestRefused:  # Nothing can have this name.
             return False
+        return target is not None and target.is_temporary
 
     def watch_temporaries(self, listener: TemporaryListener) -> Callable[[], None]:
         """Reports the cluster's temporary destinations at once, and then each that is created

@@ -48,7 +48,8 @@ class Sender:
         self.progress = Progress()
         self._parts = parts
         self._targets = targets
-        self._activity = parts.new_context().client
+        self._context = parts.new_context()
+        self._activity = self._context.client
         self._publisher: ExchangePublisher | None = None
         self._collected: list[RoutedMessage] = []
         self._listeners: list[SendListener] = []
@@ -61,7 +62,7 @@ class Sender:
         if publisher is None or not (self._collected or publisher.has_room):
             return self._send_slowly(message, done, within, is_repeatable)
         try:
-            copies = self._targets.known(self._parts.namespace, message.destination)
+            copies = self._targets.known(message.destination, self._context)
         except (DestinationError, RequestRefused):
             copies = None
         if not copies or not all(publisher.may_send(one.target.route) for one in copies):

@@ -15,6 +15,7 @@ from node.api.destination_directory import (
     subscriber_of,
 )
 from node.api.destinations import NamedQueue, Topic, dead_letters
+from node.auth.permissions import Action
 from node.filters.selector import Selector
 from node.protocols.activemq.destinations.browsing import (
     Browser,
@@ -28,6 +29,7 @@ from node.protocols.activemq.destinations.feeds import Feed, FeedOrigin
 from node.protocols.activemq.destinations.naming import members_of, virtual_subscriber
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.subscription import Subscription
+from node.protocols.activemq.destinations.targets import require_visible
 from node.protocols.activemq.destinations.temporaries import OwnTemporaries
 from node.rpc.errors import RequestRefused
 
@@ -96,6 +98,7 @@ class Subscribing:
     async def _create(self, context: RequestContext) -> None:
         has_pattern = any(member.is_pattern for member in self._members)
         await self._api.catch_up(context, is_thorough=has_pattern)
+        await require_visible(self._api, self._members, Action.CONSUME, context)
         for subscriber in self._subscribers:
             await self._api.open_subscriber(subscriber, context)
         for member in () if self._durable else self._members:

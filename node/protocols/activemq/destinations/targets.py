@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from node.api.context import RequestContext
 from node.api.destination_directory import DIRECT_SUFFIX, subscriber_of
 from node.api.destinations import DestinationApi, SendTarget
+from node.auth.permissions import Action, Principal
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.naming import (
@@ -29,6 +30,19 @@ class Copy(NamedTuple):
     queue: str
 
 
+async def require_visible(
+    api: DestinationApi, members: Iterable[Destination], action: Action, context: RequestContext
+) -> None:
+    """Precedes each look-up, so that a denial is the same whether or not a destination exists."""
+    for member in members:
+        is_free = member.is_temporary or member.is_advisory or member.name == SCHEDULER
+        if not (is_free or member.is_pattern):
+            virtual = virtual_subscriber(member)
+            await api.require_visible(
+                member.name, action, context, is_topic=member.is_topic, subscriber=virtual
+            )
+
+
 class SendTargets:
     """Serves all connections of a server, and caches its results until the catalog changes.
 
@@ -38,53 +52,56 @@ class SendTargets:
     def __init__(self, api: DestinationApi) -> None:
         self._api = api
         self._version = 0
-        self._cached: dict[tuple[str, Destination], tuple[Copy, ...]] = {}
+        # What a pattern stands for depends on the caller, who is then part of the key.
+        self._cached: dict[tuple[str, Destination, Principal | None], tuple[Copy, ...]] = {}
 
-    def known(self, namespace: str, destination: Destination) -> tuple[Copy, ...] | None:
+    def known(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...] | None:
         """Returns None if `open` has to decide."""
         if self._version != self._api.version or len(self._cached) > _CACHED_MAX:
             self._version = self._api.version
             self._cached.clear()
-        copies = self._cached.get((namespace, destination))
-        return self._find(namespace, destination, is_open=False) if copies is None else copies
+        namespace, cached = context.namespace, self._cached
+        if (copies := cached.get((namespace, destination, None))) is None:
+            copies = cached.get((namespace, destination, context.principal))
+        return self._find(destination, context, is_open=False) if copies is None else copies
 
     async def open(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...]:
         namespace = context.namespace
         await self._api.catch_up(context)
-        if (copies := self.known(namespace, destination)) is not None:
+        await require_visible(self._api, members_of(destination), Action.PRODUCE, context)
+        if (copies := self.known(destination, context)) is not None:
             return copies
         await self._api.catch_up(context, is_thorough=True)
-        for member in list(self._members(namespace, destination)):
+        for member in list(self._members(destination, context)):
             if self._copy(namespace, member, is_open=False) is None:
                 await self._create(member, context)
-        self.known(namespace, destination)  # This discards the results of an older catalog.
-        if (copies := self._find(namespace, destination, is_open=True)) is None:
+        self.known(destination, context)  # This discards the results of an older catalog.
+        if (copies := self._find(destination, context, is_open=True)) is None:
             text = f"{destination} was deleted while it was created"
             raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
         return copies
 
     def _find(
-        self, namespace: str, destination: Destination, *, is_open: bool
+        self, destination: Destination, context: RequestContext, *, is_open: bool
     ) -> tuple[Copy, ...] | None:
-        copies = []
-        for member in self._members(namespace, destination):
+        namespace, copies = context.namespace, []
+        for member in self._members(destination, context):
             if (copy := self._copy(namespace, member, is_open=is_open)) is None:
                 return None
             copies.append(copy)
-        found = self._cached[namespace, destination] = tuple(copies)
+        caller = context.principal if any(one.is_pattern for one in destination.parts()) else None
+        found = self._cached[namespace, destination, caller] = tuple(copies)
         return found
 
-    def _members(self, namespace: str, destination: Destination) -> Iterator[Destination]:
-        """Yields each destination once. A pattern stands for those that exist."""
-        directory, found = self._api.directory, dict[Destination, None]()
+    def _members(self, destination: Destination, context: RequestContext) -> Iterator[Destination]:
+        """Yields each destination once. A pattern stands for those that the caller may see."""
+        found: dict[Destination, None] = {}
         for member in members_of(destination):
             if member.is_advisory or member.name == SCHEDULER:
                 continue
             names = [member.name]
-            if member.is_pattern and member.is_topic:
-                names = [name for name, _ in directory.topics(namespace, member.name)]
-            elif member.is_pattern:
-                names = [queue.name for queue in directory.queues(namespace, member.name)]
+            if member.is_pattern:
+                names = self._api.visible_names(member.name, context, of_topics=member.is_topic)
             found.update((Destination(member.kind, name), None) for name in names)
             if len(found) > COPIES_MAX:
                 text = f"a message may go to {COPIES_MAX} destinations"

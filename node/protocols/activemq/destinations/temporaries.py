@@ -119,18 +119,15 @@ class TemporaryWatch:
             self._stop, self._names = None, {}
 
     def _compare(self) -> None:
-        names = self._api.directory.exclusive_names(self._namespace)
+        names = self._api.directory.temporary_names(self._namespace)
         before = self._names
-        self._names = now = {name: None for name in names if name.startswith(_SCHEMES)}
+        self._names = now = dict.fromkeys(names)
         changes = [(name, False) for name in before if name not in now]
         changes += [(name, True) for name in now if name not in before]
         for name, exists in changes:
             destination = parse_destination(name)
             for listener in list(self._listeners.values()):
                 listener(destination, exists)
-
-
-_SCHEMES = ("temp-queue://", "temp-topic://")
 
 
 def _not_own(destination: Destination) -> DestinationError:
