@@ -64,7 +64,7 @@ class ChannelPublishing:
         self._api = parts.api
         self._channel = channel
         self._client = channel.connection.context.client
-        self._budget = budget
+        self._budget = budget.of(channel.connection.context.principal)
         self._publisher: ExchangePublisher | None = None
         self._confirms: ConfirmSequence | None = None
         self._transaction: OpenTransaction | None = None
