@@ -196,7 +196,10 @@ class StreamGroupApi:
         """Applies any step but a read, exactly once."""
 
         def run(group: Group) -> Awaitable[Outcome]:
-            return self._service.step(group, step, Deadline.of(context))
+            is_confined = step.force and not context.has(
+                Permission(Action.CONSUME, context.qualify(ref.topic))
+            )
+            return self._service.step(group, step, Deadline.of(context), is_confined=is_confined)
 
         if step.kind == _Step.KIND_SET_ID:
             return await self._seek(ref, context, run)

@@ -18,6 +18,7 @@ from node.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.partition.commands import QUEUE_ROWS_MAX, SESSIONS_MAX
 from node.partition.pending.group import PENDING_MAX
 from node.partition.pending.ids import id_message, id_of
+from node.pending.forcing import drop_uncovered
 from node.pending.proposer import StepProposer
 from node.pending.reports import group_info, pending_page
 from node.pending.wakeups import Wakeups, claimable_in_ms, ready_entries
@@ -29,6 +30,7 @@ from node.v1 import pending_pb2 as pb
 
 _Step = pb.GroupStep
 _READS = (_Step.KIND_READ_NEW, _Step.KIND_READ_HISTORY, _Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
+_FORCING = (_Step.KIND_CLAIM, _Step.KIND_NACK)
 _PLANS_MAX = 8
 _PAGE_BYTES = 2 << 20
 _SEEN_LOGGED_MS = 10_000  # A read that finds nothing is logged this often for each consumer.
@@ -88,6 +90,10 @@ class GroupOperations:
         leader, step = await self._leader(local, request.subscription_id), request.step
         if step.kind == _Step.KIND_READ_NEW:
             await _admit_reader(local, leader)
+        if step.force and step.entries.ms and step.kind in _FORCING:
+            if (row := self._router.catalog.subscription_by_id(request.subscription_id)) is None:
+                raise LeaderNotReady("this node does not know the subscription")
+            await drop_uncovered(leader, row, request)
         for _ in range(_PLANS_MAX):
             if not (result := await self._submit(local, leader, step)).is_postponed:
                 break

@@ -63,19 +63,24 @@ class GroupService:
         self._awaited: dict[Group, dict[int, None]] = {}  # sequences, in rising order
         self._drained: dict[Group, None] = {}  # groups whose last read took all that was there
 
-    async def step(self, group: Group, step: pb.GroupStep, deadline: Deadline) -> Outcome:
-        """Divides a long list of ids among several log entries, so that no replica stalls."""
+    async def step(
+        self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_confined: bool = False
+    ) -> Outcome:
+        """Divides a long list of ids among several log entries, so that no replica stalls.
+
+        A caller that `is_confined` has no right on the topic beyond the subscription.
+        """
         is_deletion = step.kind == pb.GroupStep.KIND_ACK_DELETE
         size = _DELETED_AT_ONCE_MAX if is_deletion else STEP_ENTRIES_MAX
         if len(step.entries.ms) <= size:
-            return await self._step(group, step, deadline)
+            return await self._step(group, step, deadline, is_confined)
         whole, part = Outcome(pb.StepResult()), pb.GroupStep()
         part.CopyFrom(step)
         for first in range(0, len(step.entries.ms), size):
             ms, seq = (ids[first : first + size] for ids in (step.entries.ms, step.entries.seq))
             part.entries.CopyFrom(pb.EntryColumns(ms=ms, seq=seq))
             try:
-                whole = _joined(whole, await self._step(group, part, deadline))
+                whole = _joined(whole, await self._step(group, part, deadline, is_confined))
             except RequestRefused as refused:
                 if not first:
                     raise
@@ -85,11 +90,15 @@ class GroupService:
                 break
         return whole
 
-    async def _step(self, group: Group, step: pb.GroupStep, deadline: Deadline) -> Outcome:
+    async def _step(
+        self, group: Group, step: pb.GroupStep, deadline: Deadline, is_confined: bool
+    ) -> Outcome:
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
         awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
         awaited[sequence] = None
-        request = pb.StepRequest(subscription_id=group.subscription_id, step=step)
+        request = pb.StepRequest(
+            subscription_id=group.subscription_id, step=step, is_confined=is_confined
+        )
         request.step.caller, request.step.sequence = self._caller, sequence
         request.step.floor = next(iter(awaited))
         try:
