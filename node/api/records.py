@@ -23,6 +23,7 @@ from node.records.ingest import RECORDS_MAX as RECORDS_MAX
 from node.records.ingest import RESERVED_PREFIX
 from node.records.ingest import TTL_MS_MAX as TTL_MS_MAX
 from node.records.ingest import BatchLimits as BatchLimits
+from node.records.wire_fields import fields_of as fields_of
 from node.schedules.cron import ACTIVEMQ_PREFIX as ACTIVEMQ_PREFIX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb

@@ -24,7 +24,7 @@ from node.protocols.kafka.batch_format import (
     framed,
     parse_header,
 )
-from node.protocols.kafka.codec import parse_request
+from node.protocols.kafka.codec import long_body, parse_request
 from node.protocols.kafka.decompression import KafkaCodec, decompress
 from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.kafka.record_details import KafkaHeader
@@ -99,7 +99,7 @@ def stored(data: bytes, bytes_max: int = LIMITS.batch_bytes_max) -> bytes:
     decoder = KafkaBatchDecoder(data, parse_header(data))
     for _ in decoder.steps(bytes_max):
         pass
-    return decoder.batch()
+    return decoder.batch
 
 
 def fetched(batch: bytes, count: int) -> bytes:
@@ -114,7 +114,7 @@ def read_back(data: bytes) -> dict[int, PlainRecord]:
         header = parse_header(bytes(8) + data[8 : batch.size_in_bytes])
         # kafka-python would need further libraries for snappy and lz4.
         body = memoryview(data)[HEADER_BYTES : batch.size_in_bytes]
-        body = memoryview(decompress(header.attributes & CODEC_MASK, body, 1 << 30))
+        body = memoryview(b"".join(decompress(header.attributes & CODEC_MASK, body, 1 << 30)))
         (plain,) = MemoryRecords(framed(batch.base_offset, header._replace(attributes=0), body))
         data = data[batch.size_in_bytes :]
         for one in () if batch.is_control_batch else plain:
@@ -171,7 +171,8 @@ _ROUTES = {
 
 def check_request(data: bytes) -> bool:
     try:
-        parse_request(data, _ROUTES)
+        if (request := parse_request(data, _ROUTES)).is_long:
+            list(long_body(request))
     except MalformedRequest:
         return False
     return True

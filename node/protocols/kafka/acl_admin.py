@@ -18,8 +18,6 @@ from node.protocols.kafka.security_errors import FAILURES, SUCCESS, Outcome, fai
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import security_pb2 as pb
 
-_RULES_PER_TURN = 1_000
-
 _Resource = wire.DescribeAclsResponse.DescribeAclsResource
 _FilterResult = wire.DeleteAclsResponse.DeleteAclsFilterResult
 
@@ -51,10 +49,11 @@ class AclRequests(KafkaModule):
                     permission_type=one.permission_type,
                 )
             )
-        resources = [
+            await call.pace()
+        resources = await call.rows(
             _Resource(resource_type=kind, resource_name=name, pattern_type=pattern, acls=acls)
             for (kind, name, pattern), acls in by_resource.items()
-        ]
+        )
         return wire.DescribeAclsResponse(**SUCCESS, resources=resources)
 
     async def _create(self, call: KafkaCall, request: Any) -> Any:
@@ -66,8 +65,7 @@ class AclRequests(KafkaModule):
                 by_principal[rule.principal][number] = rule
             except KafkaRefused as why:
                 outcomes[number] = failure(call, why)
-            if number % _RULES_PER_TURN == 0:
-                await asyncio.sleep(0)
+            await call.pace()
         for principal, rules in by_principal.items():
             for numbers in _pages(list(rules)):
                 grant = pb.GrantAccessRequest(entries=[acl_entry(rules[n]) for n in numbers])
@@ -77,9 +75,12 @@ class AclRequests(KafkaModule):
                     )
                 except RequestRefused as why:
                     outcomes.update(dict.fromkeys(numbers, failure(call, why)))
+                await call.pace(len(numbers))
         result = wire.CreateAclsResponse.AclCreationResult
         return wire.CreateAclsResponse(
-            results=[result(**outcomes.get(n, SUCCESS)) for n in range(len(request.creations))]
+            results=await call.rows(
+                result(**outcomes.get(n, SUCCESS)) for n in range(len(request.creations))
+            )
         )
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
@@ -103,18 +104,19 @@ class AclRequests(KafkaModule):
             # Each binding is reported once, which bounds the response.
             for one in matching:
                 del bindings[one]
-            rows = [_FilterResult.DeleteAclsMatchingAcl(**SUCCESS, **b._asdict()) for b in matching]
+            rows = await call.rows(
+                _FilterResult.DeleteAclsMatchingAcl(**SUCCESS, **b._asdict()) for b in matching
+            )
             results.append(_FilterResult(**SUCCESS, matching_acls=rows))
         return wire.DeleteAclsResponse(filter_results=results)
 
     async def _bindings(self, call: KafkaCall, operation: str) -> dict[Binding, list[AclRule]]:
         """Several rules can look alike in Kafka, such as `read` and `consume` on one topic."""
         bindings: dict[Binding, list[AclRule]] = {}
-        for number, rule in enumerate(await self._security.all_acls(operation, call.context), 1):
+        for rule in await self._security.all_acls(operation, call.context):
             if (binding := binding_of(rule)) is not None:
                 bindings.setdefault(binding, []).append(rule)
-            if number % _RULES_PER_TURN == 0:
-                await asyncio.sleep(0)
+            await call.pace()
         return bindings
 
 

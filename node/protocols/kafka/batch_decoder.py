@@ -6,8 +6,9 @@ uncompressed runs of bounded size, under a header that is built here, and follow
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import chain, islice
 from typing import Any
 
 import zstandard
@@ -36,6 +37,8 @@ from node.protocols.kafka.record_details import (
 from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList
 
 RUN_BYTES = 256 << 10
+# A step ends after this many records or headers, each of which takes as long as this many bytes.
+_STEP_ITEMS, _ITEM_BYTES = 4_000, 32
 # The reader checks every length, but can read two varints (20 bytes) past the end of its buffer.
 # These bytes follow the buffer, and make such a varint invalid.
 _GUARD = b"\xff" * 32
@@ -57,33 +60,48 @@ class KafkaBatchDecoder:
     def __init__(self, data: bytes, header: KafkaBatchHeader) -> None:
         """`header` must come from `parse_header(data)`, which checks size and checksum."""
         _check_header(header)
+        self.batch = b""  # This is the result of `steps`. It is compressed if the input was.
         self._data = data
         self._header = header
-        self._encoded: list[bytes] = []
+        self._body = memoryview(b"")
+        self._step_items = 0  # the records and headers of the latest step
         self._record_count = 0
         self._header_count = 0
 
     def steps(self, bytes_max: int) -> Iterator[int]:
-        """Yields the number of bytes that each step has decoded."""
-        for run, count in _runs(self._body(bytes_max), self._header.record_count):
-            self._encoded.append(self._transcode(run, count))
-            self._record_count += count
-            yield len(run)
-
-    def batch(self) -> bytes:
-        """Returns the result after the last step. It is compressed if the input was."""
+        """Yields the cost of each step, as the bytes of ordinary records that take as long."""
+        yield from self.decompression(bytes_max)
+        encoded: list[bytes] = []
+        for run, count in _runs(self._body, self._header.record_count):
+            for part in self._transcode(run, count):
+                encoded.append(part)
+                yield len(part) + _ITEM_BYTES * self._step_items
+        self._body = memoryview(b"")
         batch = OpaqueRecordBatch(record_count=self._record_count)
-        size = sum(map(len, self._encoded))
+        size = sum(map(len, encoded))
         if not self._header.attributes & batch_format.CODEC_MASK:
-            return b"".join((batch.SerializeToString(), _RECORDS[size], *self._encoded))
-        batch.compressed = zstandard.compress(b"".join(self._encoded), _ZSTD_LEVEL)
+            self.batch = b"".join((batch.SerializeToString(), _RECORDS[size], *encoded))
+            return
+        batch.compressed = yield from _compressed(encoded, size)
         batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, size
-        return batch.SerializeToString()
+        self.batch = batch.SerializeToString()
+
+    def decompression(self, bytes_max: int) -> Iterator[int]:
+        """Yields the first of the `steps`, which must also precede `examine`."""
+        parts = []
+        for part in decompress(
+            self._header.attributes & batch_format.CODEC_MASK,
+            memoryview(self._data)[HEADER_BYTES:],
+            bytes_max + _OVERHEAD_BYTES_MAX * self._header.record_count,
+        ):
+            parts.append(part)
+            yield len(part) // 4 or RUN_BYTES
+        self._body = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
 
     def examine(self, limits: BatchLimits) -> Iterator[tuple[int, KafkaRefused | None]]:
         """Decodes each record of a refused batch alone, instead of `steps`. Yields its size and
         its fault, if it has one. Raises KafkaRefused where the records cannot be told apart."""
-        body, start = self._body(limits.batch_bytes_max), 0
+        body, start = self._body, 0
         for index in range(self._header.record_count):
             length, at = _read_varint(body, start)
             record, start = body[start : at + length], at + length
@@ -101,7 +119,7 @@ class KafkaBatchDecoder:
     def _check_record(self, data: memoryview, limits: BatchLimits) -> None:
         if len(data) > RUN_BYTES:
             _check_large_record(data)
-        (encoded,) = OpaqueRecordList.FromString(self._transcode(data, 1)).records
+        (encoded,) = OpaqueRecordList.FromString(b"".join(self._transcode(data, 1))).records
         size = len(encoded)
         if limits.requires_keys and not encoded.startswith(_KEY.tag):  # A key is the first field.
             raise invalid("a record has no key, which a compacted topic requires")
@@ -109,33 +127,30 @@ class KafkaBatchDecoder:
             text = f"a record has {size} bytes, {limits.record_bytes_max} are allowed"
             raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
 
-    def _body(self, bytes_max: int) -> memoryview:
-        body = decompress(
-            self._header.attributes & batch_format.CODEC_MASK,
-            memoryview(self._data)[HEADER_BYTES:],
-            bytes_max + _OVERHEAD_BYTES_MAX * self._header.record_count,
-        )
-        return memoryview(body)
-
-    def _transcode(self, run: memoryview, count: int) -> bytes:
-        """Returns the `RecordList` of the `count` records that follow those decoded so far."""
+    def _transcode(self, run: memoryview, count: int) -> Iterator[bytes]:
+        """Yields the `RecordList` of the `count` records that follow those decoded so far."""
         header = batch_format.bare_header(self._header._replace(attributes=0, record_count=count))
         guarded = b"".join((header, run, _GUARD))
         try:
-            return self._encode(DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)]))
+            reader = DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)])
+            # The reader starts again after its end, which `chain` prevents.
+            records = enumerate(chain(reader), self._record_count)
+            while part := self._encode(islice(records, _STEP_ITEMS)):
+                yield part
         except UnicodeDecodeError as error:
             raise invalid("a header name is not UTF-8") from error
         # A length near 2^63 overflows the reader's check, and then fails to be allocated.
         except (CorruptRecordException, OverflowError, MemoryError) as error:
             raise invalid(f"a record is malformed: {error}") from error
 
-    def _encode(self, records: Iterable[Any]) -> bytes:
+    def _encode(self, records: Iterable[tuple[int, Any]]) -> bytes:
         """Joins the fields of each `Record` by hand, which is much faster than building it. Each
         record is read, checked and encoded in one pass, so that the next one reuses its memory."""
-        encoded = []
+        encoded, headers_before = [], self._header_count
+        headers_end = headers_before + _STEP_ITEMS
         last_timestamp_ms: object = self
         timestamp = b""
-        for offset, record in enumerate(records, self._record_count):
+        for offset, record in records:
             if record.offset != offset:
                 raise invalid("the offsets of the records are not consecutive")
             if record.timestamp != last_timestamp_ms:
@@ -150,9 +165,13 @@ class KafkaBatchDecoder:
                 prefix = _SHORT_VALUE[size] if size < _SHORT_BYTES else _VALUE[size]
                 rest = prefix + value + rest
             encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
+            if self._header_count > headers_end:
+                break
         codec = self._header.attributes & batch_format.CODEC_MASK
         if codec and encoded and not self._record_count:
             encoded[0] = with_batch_codec(encoded[0], codec)
+        self._record_count += len(encoded)
+        self._step_items = len(encoded) + self._header_count - headers_before
         return OpaqueRecordList(records=encoded).SerializeToString()
 
     def _rest(
@@ -176,6 +195,17 @@ class KafkaBatchDecoder:
                 return b"".join(parts)
         known_ms = NO_TIMESTAMP if timestamp_ms is None else timestamp_ms
         return detailed_record(known_ms, headers).SerializeToString()
+
+
+def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes]:
+    if size <= RUN_BYTES:
+        return zstandard.compress(b"".join(parts), _ZSTD_LEVEL)
+    stream, compressed = zstandard.ZstdCompressor(_ZSTD_LEVEL).compressobj(size), []
+    for part in map(memoryview, parts):
+        for at in range(0, len(part), RUN_BYTES):
+            compressed.append(stream.compress(chunk := part[at : at + RUN_BYTES]))
+            yield len(chunk) // 2
+    return b"".join((*compressed, stream.flush()))
 
 
 def _check_header(header: KafkaBatchHeader) -> None:

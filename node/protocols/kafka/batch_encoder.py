@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, islice, pairwise, repeat
+from itertools import islice, repeat
 from typing import NamedTuple
 
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
@@ -33,6 +33,9 @@ from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
 
 # A step of this many records and headers, or bytes, takes a few milliseconds.
 STEP_ITEMS, STEP_BYTES = 10_000, 1 << 20
+_QUICK_BYTES = 256 << 10
+# A record or header that is converted alone costs as much as this many in columns.
+_SINGLE_ITEM_COST = 4
 _MERGED_HEADERS_MAX = 100_000
 _UNLIMITED_BYTES = 1 << 62
 # No producer has the id 0. The record's key and value are all zeros: version 0 of an abort.
@@ -55,6 +58,7 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
     """Yields Kafka batches that together span the offsets of an uncompressed delivery.
 
     A large delivery becomes several batches, so that the caller can let other work run in between.
+    Steps that only parse it yield no bytes.
     """
     data = delivery.batch
     batch = RecordBatchColumns.FromString(data)
@@ -63,6 +67,8 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
     if not count:
         yield gap_marker(delivery.next_offset)
         return
+    pause = [b""] if len(data) > _QUICK_BYTES else []
+    yield from pause
     codec, has_details = batch_codec(columns.protocol_data[0] if columns.protocol_data else b"")
     if codec == KafkaCodec.ZSTD and not allows_zstd:
         codec = KafkaCodec.NONE
@@ -74,6 +80,7 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
     else:
         steps = _from_records(pb.RecordBatch.FromString(data), delivery.append_time_ms)
     del data, batch, columns
+    yield from pause
     first = 0
     for step in steps:
         end = first + len(step.timestamps_ms)
@@ -113,8 +120,13 @@ def _header_lists(columns: RecordColumns, data: bytes) -> Iterator[list[KafkaHea
     if not (is_text and len(merged.name) == len(merged.value) == count):
         return None
     headers: list[KafkaHeader] = list(zip(merged.name[:], merged.value[:], strict=True))
-    sizes = [len(record.headers) for record in pb.RecordBatch.FromString(data).records.records]
-    return (headers[first:end] for first, end in pairwise(accumulate(sizes, initial=0)))
+    return _divided(headers, data)
+
+
+def _divided(headers: list[KafkaHeader], data: bytes) -> Iterator[list[KafkaHeader]]:
+    first = 0
+    for record in pb.RecordBatch.FromString(data).records.records:
+        yield headers[first : (first := first + len(record.headers))]
 
 
 def _from_columns(
@@ -141,7 +153,8 @@ def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_Kafka
         if not timestamp_ms and not record.HasField("timestamp_ms"):
             timestamp_ms = append_time_ms
         headers = list(map(kafka_header, record.headers[:]))
-        if record.protocol_data:
+        if details := record.protocol_data:
+            items += 2 * _SINGLE_ITEM_COST + len(details) // 32
             timestamp_ms = restore_details(record, timestamp_ms, headers)
         rows.append(
             (
@@ -151,7 +164,7 @@ def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_Kafka
                 headers,
             )
         )
-        items, size = items + 1 + len(headers), size + len(value)
+        items, size = items + _SINGLE_ITEM_COST * (1 + len(headers)), size + len(key) + len(value)
         if items >= STEP_ITEMS or size >= STEP_BYTES:
             yield _KafkaColumns._make(zip(*rows, strict=True))
             rows, items, size = [], 0, 0

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import islice
+from typing import TypeVar
 
 from node.api.context import RequestContext
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.rpc.errors import RequestRefused
+
+T = TypeVar("T")
+
+_ROWS_PER_TURN = 250
 
 
 @dataclass(slots=True)
@@ -24,6 +30,7 @@ class KafkaCall:
     # This returns how long the caller's quota for the route's traffic delays its next request.
     throttle_ms: Callable[[], int]
     first_error: KafkaCode = KafkaCode.NONE
+    _unpaced_rows: int = 0
 
     @property
     def client_host(self) -> str:
@@ -34,6 +41,22 @@ class KafkaCall:
         code = code_of(why) if isinstance(why, RequestRefused) else why
         self.first_error = self.first_error or code
         return code
+
+    async def pace(self, rows: int = 1) -> None:
+        """Counts work of about 10 µs a row, and lets others run after every few milliseconds."""
+        self._unpaced_rows += rows
+        if self._unpaced_rows >= _ROWS_PER_TURN:
+            self._unpaced_rows = 0
+            await asyncio.sleep(0)
+
+    async def rows(self, rows: Iterable[T]) -> list[T]:
+        """Collects what a generator makes from the elements of a request, at that pace."""
+        source, found = iter(rows), list[T]()
+        while True:
+            found += (step := list(islice(source, _ROWS_PER_TURN)))
+            await self.pace(1 + len(step))
+            if len(step) < _ROWS_PER_TURN:
+                return found
 
     def limit_time(self, timeout_ms: int) -> None:
         """Makes the API calls of this request give up after `timeout_ms` from now."""

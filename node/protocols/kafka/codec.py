@@ -9,23 +9,36 @@ from typing import Any, NamedTuple
 
 from kafka.protocol.metadata import ApiVersionsRequest
 
+from node.api.work import PacedWork, Steps
 from node.protocols.connection.output import Buffer
-from node.protocols.kafka.request_check import MalformedRequest, RequestCheck
+from node.protocols.kafka.long_messages import RequestDecoder, ResponseEncoder, count_elements
+from node.protocols.kafka.request_check import (
+    STEP_ELEMENTS,
+    LongStruct,
+    MalformedRequest,
+    RequestCheck,
+)
 from node.protocols.kafka.routes import KafkaRoute
 
 _REQUEST_HEADER = Struct(">hhih")
 _RESPONSE_HEADER = Struct(">ii")
 _API_VERSIONS: int = ApiVersionsRequest.API_KEY
+_UNDECODABLE = (ShortRead, IndexError, ValueError)
 
 
 class ParsedRequest(NamedTuple):
-    """Holds a request's header and body. The body is None for an ApiVersions that is too new."""
+    """Holds a request's header and body. The body is None for an ApiVersions that is too new.
+
+    If the request `is_long`, the body is still encoded, and `long_body` decodes it.
+    """
 
     route: KafkaRoute
     version: int
     correlation_id: int
     client_id: str
     body: Any
+    elements: int = 0
+    is_long: bool = False
 
 
 def parse_request(frame: bytes | memoryview, routes: Mapping[int, KafkaRoute]) -> ParsedRequest:
@@ -46,16 +59,33 @@ def parse_request(frame: bytes | memoryview, routes: Mapping[int, KafkaRoute]) -
         if at > len(data):
             raise MalformedRequest("the request header is truncated")
         body: Any = data[at:]
+        check = RequestCheck(body, is_flexible=is_flexible)
         if not route.is_raw:
-            RequestCheck(body, is_flexible=is_flexible).body(route.request, version)
-            body = route.request.decode(body, version=version)
-    except (ShortRead, IndexError, ValueError) as error:
+            end = check.struct(route.request._struct, version)
+            body = route.request.decode(body[:end], version=version)
+    except LongStruct:
+        return ParsedRequest(route, version, correlation_id, client_id, body, is_long=True)
+    except _UNDECODABLE as error:
         raise MalformedRequest(f"the request cannot be decoded: {error}") from None
-    return ParsedRequest(route, version, correlation_id, client_id, body)
+    return ParsedRequest(route, version, correlation_id, client_id, body, check.elements)
 
 
-def encode_response(request: ParsedRequest, response: Any, throttle_ms: int) -> list[Buffer]:
+def long_body(request: ParsedRequest) -> Steps[Any]:
+    """Returns the decoded body of a request that `is_long`. Raises MalformedRequest."""
+    kind, version = request.route.request, request.version
+    decoder = RequestDecoder(request.body, version, is_flexible=kind.flexible_version_q(version))
+    try:
+        return (yield from decoder.steps(kind._struct, kind))
+    except _UNDECODABLE as error:
+        raise MalformedRequest(f"the request cannot be decoded: {error}") from None
+
+
+async def encode_response(
+    request: ParsedRequest, response: Any, throttle_ms: int, work: PacedWork
+) -> list[Buffer]:
     """Returns the parts of the frame for what a handler returned."""
+    kind = request.route.request
+    is_flexible = kind.flexible_version_q(request.version)
     if isinstance(response, list):
         parts = response
     elif isinstance(response, bytes | bytearray | memoryview):
@@ -64,9 +94,12 @@ def encode_response(request: ParsedRequest, response: Any, throttle_ms: int) -> 
         if throttle_ms:
             response.throttle_time_ms = throttle_ms
         response.API_VERSION = request.version
-        parts = [response.encode()]
-    kind = request.route.request
+        if count_elements(response) <= STEP_ELEMENTS:
+            parts = [response.encode()]
+        else:
+            encoder = ResponseEncoder(request.version, is_flexible=is_flexible)
+            parts = await work.run(encoder.steps(response))
     # A client must be able to read this one header before it knows the versions.
-    has_tags = kind.flexible_version_q(request.version) and kind is not ApiVersionsRequest
+    has_tags = is_flexible and kind is not ApiVersionsRequest
     size = 4 + has_tags + sum(map(len, parts))
     return [_RESPONSE_HEADER.pack(size, request.correlation_id) + b"\0" * has_tags, *parts]

@@ -76,7 +76,7 @@ class ConfigRequests(KafkaModule):
             factor = max(1, min(REPLICATION_FACTOR, len(self._topology.active_nodes())))
             # The empty name stands for cluster-wide overrides, of which there are none.
             shown = broker_configs(self._config, factor) if asked.resource_name else []
-        keys = asked.configuration_keys
+        keys = set(asked.configuration_keys or ())
         return {
             "configs": [
                 _entry(config, read_only=asked.resource_type == _BROKER, synonyms=with_synonyms)

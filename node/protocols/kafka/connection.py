@@ -19,10 +19,10 @@ from node.auth.quotas import Traffic
 from node.protocols.connection.pipelined import Exchange, PipelinedConnection
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.codec import ParsedRequest, encode_response, parse_request
+from node.protocols.kafka.codec import ParsedRequest, encode_response, long_body, parse_request
 from node.protocols.kafka.framing import FrameBuffer
 from node.protocols.kafka.memberships import MEMBER_REQUESTS, note_membership
-from node.protocols.kafka.request_check import MalformedRequest
+from node.protocols.kafka.request_check import STEP_ELEMENTS, MalformedRequest
 from node.protocols.kafka.routes import CloseConnection, KafkaRoute
 from node.protocols.kafka.sasl import SaslRequests
 from node.rpc.errors import RequestRefused, refused_of
@@ -44,6 +44,7 @@ class KafkaConnection(PipelinedConnection):
         super().__init__(server, self._frames, "KafkaConnect")
         self._routes = routes
         self._counted = server.counted
+        self._work = server.node.api.work
         self._sasl = SaslRequests(self.login)
         self.set_deadline(LOGIN_S_MAX, self._check_login)
 
@@ -64,8 +65,11 @@ class KafkaConnection(PipelinedConnection):
         logger.log(level, "closing the Kafka connection of %s: %s", self.peer[0], why)
 
     def _start_frames(self) -> bool:
-        login = self.login
+        login, elements = self.login, 0
         while (head := self._frames.head()) is not None:
+            if elements > STEP_ELEMENTS:
+                self.intake.yield_turn()
+                return True
             size, key = head
             is_bare = self._sasl.is_bare and not login.is_complete
             route = None if is_bare else self._routes.get(key)
@@ -88,8 +92,10 @@ class KafkaConnection(PipelinedConnection):
                 self.run(Exchange(size), self._serve_bare, bytes(frame))
             else:
                 request = parse_request(frame, self._routes)
-                route = request.route
-                exchange = Exchange(size, traffic, route.overlaps, route.cancels_on_close)
+                route, elements = request.route, elements + request.elements
+                # Later requests would overtake one that is still being decoded.
+                overlaps = route.overlaps and not request.is_long
+                exchange = Exchange(size, traffic, overlaps, route.cancels_on_close)
                 self.run(exchange, self._serve, request)
         return False
 
@@ -112,13 +118,14 @@ class KafkaConnection(PipelinedConnection):
         )
         error_name, self.activity.name = "", request.client_id[:NAME_LENGTH_MAX]
         try:
-            response = await self._handler(route)(call, request.body)
+            body = await self._work.run(long_body(request)) if request.is_long else request.body
+            response = await self._handler(route)(call, body)
             if route.request in MEMBER_REQUESTS:
-                note_membership(self.activity, request.body, response)
+                note_membership(self.activity, body, response)
             elif route.request is ApiVersionsRequest:
-                self._note_library(request.body)
+                self._note_library(body)
             if response is not None:
-                exchange.reply = encode_response(request, response, throttle_ms())
+                exchange.reply = await encode_response(request, response, throttle_ms(), self._work)
             exchange.is_last = self._sasl.has_failed
         except Exception as failure:
             error_name, exchange.is_last = _CLOSED, True

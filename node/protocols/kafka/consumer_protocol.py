@@ -36,7 +36,7 @@ def _topics(data: bytes, *, has_partitions: bool) -> Iterator[tuple[str, tuple[i
     with suppress(struct.error):
         _, count = _HEAD.unpack_from(data)
         at = _HEAD.size
-        # One topic above the limit suffices for the coordinator to refuse the member.
+        # One topic above the limit suffices to refuse the member.
         for _ in range(min(count, GROUP_TOPICS_MAX + 1)):
             (size,) = _SHORT.unpack_from(data, at)
             (name,) = struct.unpack_from(f"{size}s", data, at + _SHORT.size)

@@ -48,7 +48,9 @@ class KafkaCoordinators(KafkaModule):
             return FindCoordinatorResponse(**found[0])
         entry = FindCoordinatorResponse.Coordinator
         return FindCoordinatorResponse(
-            coordinators=[entry(key=key, **fields) for key, fields in zip(keys, found, strict=True)]
+            coordinators=await call.rows(
+                entry(key=key, **fields) for key, fields in zip(keys, found, strict=True)
+            )
         )
 
     async def _of_groups(self, call: KafkaCall) -> dict[str, Any]:

@@ -1,10 +1,11 @@
-"""Decompresses the records of a Kafka batch without ever exceeding a limit."""
+"""Decompresses the records of a Kafka batch in steps, without ever exceeding a limit."""
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
+from typing import Any
 
 import cramjam
 import zstandard
@@ -14,13 +15,17 @@ from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 # Java's snappy streams have this magic number, two version numbers, and then sized blocks.
 _XERIAL_MAGIC = b"\x82SNAPPY\x00"
 _XERIAL_HEADER_BYTES = 16
-# Each gzip member or snappy block costs a Python call. Real ones hold at least a kilobyte.
+# Each frame or block has a fixed cost. Real ones hold at least a kilobyte.
 _BLOCKS_MAX = 20_000
-_GZIP_MEMBERS_MAX = 16
+_FRAMES_MAX = 16
 _GZIP_WINDOW = 16 + zlib.MAX_WBITS
 # A streaming compressor at the highest level declares this window. Unused parts cost no memory.
 _ZSTD_WINDOW_BYTES_MAX = 1 << 27
 _STEP_BYTES = 128 << 10
+# Input can also be slow without any output, as with empty blocks.
+_INPUT_STEP_BYTES = 32 << 10
+_ZSTD_PART_INPUT_BYTES_MAX = 4 * _STEP_BYTES
+_LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _LZ4_BUFFER_FULL = "failed to write whole buffer"
 
 
@@ -34,47 +39,49 @@ class KafkaCodec(IntEnum):
     ZSTD = 4
 
 
-def decompress(codec: int, data: memoryview, bytes_max: int) -> bytes | memoryview:
-    """Returns at most `bytes_max` bytes. Raises KafkaRefused."""
+def decompress(codec: int, data: memoryview, bytes_max: int) -> Iterator[bytes | memoryview]:
+    """Yields a part, possibly empty, for each step of at most a few milliseconds. Together they
+    have at most `bytes_max` bytes. Raises KafkaRefused."""
     if (function := _FUNCTIONS.get(codec)) is None:
         raise KafkaRefused(KafkaCode.INVALID_RECORD, f"compression type {codec} is unknown")
+    size = 0
     try:
-        result = function(data, bytes_max)
+        for part in function(data, bytes_max):
+            if (size := size + len(part)) > bytes_max:
+                raise _too_large()
+            yield part
     except (ValueError, zlib.error, zstandard.ZstdError, cramjam.DecompressionError) as error:
         text = f"the {KafkaCodec(codec).name.lower()} data is invalid: {error}"
         raise KafkaRefused(KafkaCode.INVALID_RECORD, text) from error
-    if len(result) > bytes_max:
-        raise _too_large()
-    return result
 
 
-def _gzip(data: memoryview, bytes_max: int) -> bytes:
-    result = b""
-    for _ in range(_GZIP_MEMBERS_MAX):
+def _gzip(data: memoryview, _bytes_max: int) -> Iterator[bytes]:
+    at = 0
+    for _ in range(_FRAMES_MAX):
         stream = zlib.decompressobj(_GZIP_WINDOW)
-        result += stream.decompress(data, bytes_max + 1 - len(result))
-        if len(result) > bytes_max:
-            raise _too_large()
-        if not stream.eof:
-            raise ValueError("it is truncated")
-        if not (data := memoryview(stream.unused_data)):
-            return result
+        while not stream.eof:
+            chunk = data[at : at + _INPUT_STEP_BYTES]
+            part = stream.decompress(chunk, _STEP_BYTES)
+            if not (chunk or part or stream.eof):
+                raise ValueError("it is truncated")
+            at += len(chunk) - len(stream.unused_data if stream.eof else stream.unconsumed_tail)
+            yield part
+        if at == len(data):
+            return
     raise ValueError("it has too many members")
 
 
-def _snappy(data: memoryview, bytes_max: int) -> bytes:
+def _snappy(data: memoryview, bytes_max: int) -> Iterator[bytes]:
     if data[: len(_XERIAL_MAGIC)] != _XERIAL_MAGIC:
-        return _snappy_block(data, bytes_max)
-    blocks: list[bytes] = []
-    at = _XERIAL_HEADER_BYTES
+        yield _snappy_block(data, bytes_max)
+        return
+    at, count = _XERIAL_HEADER_BYTES, 0
     while at < len(data):
         end = at + 4 + int.from_bytes(data[at : at + 4])
-        if end > len(data) or len(blocks) == _BLOCKS_MAX:
+        if end > len(data) or count == _BLOCKS_MAX:
             raise ValueError("it is truncated, or has too many blocks")
-        blocks.append(_snappy_block(data[at + 4 : end], bytes_max))
-        bytes_max -= len(blocks[-1])
-        at = end
-    return b"".join(blocks)
+        yield (block := _snappy_block(data[at + 4 : end], bytes_max))
+        at, count, bytes_max = end, count + 1, bytes_max - len(block)
 
 
 def _snappy_block(data: memoryview, bytes_max: int) -> bytes:
@@ -85,29 +92,65 @@ def _snappy_block(data: memoryview, bytes_max: int) -> bytes:
     return bytes(cramjam.snappy.decompress_raw(data))
 
 
-def _lz4(data: memoryview, bytes_max: int) -> memoryview:
+def _lz4(data: memoryview, bytes_max: int) -> Iterator[memoryview]:
     """A frame need not state its size, so the buffer grows until the content fits."""
+    _check_lz4_blocks(data)
     size = max(_STEP_BYTES, 4 * len(data))
     while True:
         buffer = bytearray(min(size, bytes_max))
         try:
-            return memoryview(buffer)[: cramjam.lz4.decompress_into(data, buffer)]
+            yield memoryview(buffer)[: cramjam.lz4.decompress_into(data, buffer)]
+            return
         except cramjam.DecompressionError as error:
             if _LZ4_BUFFER_FULL not in str(error):
                 raise
         if size >= bytes_max:
             raise _too_large()
         size *= 4
+        yield memoryview(b"")
 
 
-def _zstd(data: memoryview, bytes_max: int) -> bytes:
+def _check_lz4_blocks(data: memoryview) -> None:
+    """Each frame and block takes time, even an empty one. The library finds all other faults."""
+    at = frames = blocks = 0
+    while at + 4 < len(data):
+        if (frames := frames + 1) > _FRAMES_MAX:
+            raise ValueError("it has too many frames")
+        if data[at : at + 4] != _LZ4_MAGIC:  # Only a skippable frame is valid here.
+            at += 8 + int.from_bytes(data[at + 4 : at + 8], "little")
+            continue
+        flags = data[at + 4]
+        at += 7 + (flags & 0x08) + 4 * (flags & 0x01)  # with a content size and a dictionary id
+        while size := int.from_bytes(data[at : at + 4], "little"):
+            if (blocks := blocks + 1) > _BLOCKS_MAX:
+                raise ValueError("it has too many blocks")
+            at += 4 + (size & 0x7FFF_FFFF) + (4 if flags & 0x10 else 0)  # with a checksum
+        at += 4 + (flags & 0x04)
+
+
+class _ZstdInput:
+    """Bounds what the library reads for one part. It would skip any number of empty frames."""
+
+    def __init__(self, data: memoryview) -> None:
+        self.at, self.end = 0, _ZSTD_PART_INPUT_BYTES_MAX
+        self._data = data
+
+    def read(self, size: int) -> bytes:
+        if self.at > self.end:
+            raise ValueError("it has too many empty frames or blocks")
+        self.at += size
+        return bytes(self._data[self.at - size : self.at])
+
+
+def _zstd(data: memoryview, _bytes_max: int) -> Iterator[bytes]:
     decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES_MAX)
-    parts, size = [], 0
-    with decompressor.stream_reader(data, read_across_frames=True) as reader:
-        while size <= bytes_max and (part := reader.read(_STEP_BYTES)):
-            parts.append(part)
-            size += len(part)
-    return b"".join(parts)
+    source: Any = _ZstdInput(data)
+    with decompressor.stream_reader(
+        source, _INPUT_STEP_BYTES, read_across_frames=True, closefd=False
+    ) as reader:
+        while part := reader.read(_STEP_BYTES):
+            source.end = source.at + _ZSTD_PART_INPUT_BYTES_MAX
+            yield part
 
 
 def _too_large() -> KafkaRefused:
@@ -115,8 +158,8 @@ def _too_large() -> KafkaRefused:
     return KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
 
 
-_FUNCTIONS: dict[int, Callable[[memoryview, int], bytes | memoryview]] = {
-    KafkaCodec.NONE: lambda data, _bytes_max: data,
+_FUNCTIONS: dict[int, Callable[[memoryview, int], Iterable[bytes | memoryview]]] = {
+    KafkaCodec.NONE: lambda data, _bytes_max: [data],
     KafkaCodec.GZIP: _gzip,
     KafkaCodec.SNAPPY: _snappy,
     KafkaCodec.LZ4: _lz4,

@@ -11,6 +11,7 @@ from typing import Any
 from kafka.protocol.consumer import FetchRequest
 
 from node.api.log_reading import FetchedPartition, LogReadingApi
+from node.api.work import PacedWork
 from node.auth.quotas import Traffic
 from node.protocols.kafka.batch_encoder import encode_steps, gap_marker
 from node.protocols.kafka.call import KafkaCall
@@ -30,6 +31,7 @@ _CACHE_ENTRY_BYTES = 300
 # A batch costs at least as much time as this many bytes, which bounds the work for a response.
 _BATCH_COST_BYTES = 2 << 10
 _STEP_BYTES = 256 << 10
+_UNPAUSED_BYTES_MAX = 48 << 10  # Encoding these takes tens of milliseconds if they are all headers.
 _FIRST_ZSTD_VERSION = 10
 READ_COMMITTED = 1
 
@@ -41,6 +43,7 @@ class EncodedBatches:
 
     def __init__(self, bytes_max: int) -> None:
         self._room = bytes_max
+        self._unpaused_bytes = 0
         self._batches: OrderedDict[_CacheKey, list[bytes]] = OrderedDict()
 
     async def of(self, delivery: wire.Delivery, *, allows_zstd: bool) -> list[bytes]:
@@ -50,10 +53,14 @@ class EncodedBatches:
         if (batches := self._batches.get(key)) is not None:
             return batches
         batches = []
+        if len(delivery.batch) > _STEP_BYTES:  # Reading it has taken a step already.
+            await asyncio.sleep(0)
         for batch in encode_steps(delivery, allows_zstd=allows_zstd):
-            if batches:
+            self._unpaused_bytes += len(delivery.batch)
+            batches += [batch] if batch else []
+            if self._unpaused_bytes > _UNPAUSED_BYTES_MAX:
+                self._unpaused_bytes = 0
                 await asyncio.sleep(0)
-            batches.append(batch)
         if key not in self._batches:
             self._batches[key] = batches
             self._room -= _CACHE_ENTRY_BYTES + sum(map(len, batches))
@@ -87,8 +94,9 @@ class _ResponseRoom:
 class KafkaFetch(KafkaModule):
     """Waits without holding records. Only a few requests at a time then fill their responses."""
 
-    def __init__(self, api: LogReadingApi) -> None:
+    def __init__(self, api: LogReadingApi, work: PacedWork) -> None:
         self._api = api
+        self._work = work
         self._encoded = EncodedBatches(CACHE_BYTES_MAX)
         self._filling = asyncio.Semaphore(FILLING_MAX)
         # These wait for other nodes, and must not delay the rest.
@@ -109,10 +117,12 @@ class KafkaFetch(KafkaModule):
     async def _fetch(self, call: KafkaCall, request: Any) -> list[bytes]:
         if request.session_epoch not in (-1, 0):
             code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
-            return encode_fetch_response(call.version, call.throttle_ms(), code, [])
+            return await self._work.run(
+                encode_fetch_response(call.version, call.throttle_ms(), code, [])
+            )
         asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
         is_committed = request.isolation_level == READ_COMMITTED
-        partitions = [_partition(name, one, is_committed) for name, one in asked]
+        partitions = await call.rows(_partition(name, one, is_committed) for name, one in asked)
         await self._wait(call, request, partitions)
         batches: dict[FetchedPartition, list[bytes]] = {}
         ready = [one for one in partitions if one.refused is None and one.offset < one.readable_end]
@@ -120,10 +130,17 @@ class KafkaFetch(KafkaModule):
             async with self._filling if all(one.local for one in ready) else self._relaying:
                 room = _ResponseRoom(request.max_bytes)
                 for one, (_, wanted) in zip(partitions, asked, strict=True):
-                    batches[one] = await self._fill(call, one, wanted.partition_max_bytes, room)
-        answers = (_answer(call, one, batches.get(one, [])) for one in partitions)
-        topics = [(t.topic, list(islice(answers, len(t.partitions)))) for t in request.topics]
-        return encode_fetch_response(call.version, call.throttle_ms(), KafkaCode.NONE, topics)
+                    if one.refused is None:
+                        batches[one] = await self._fill(call, one, wanted.partition_max_bytes, room)
+        answers = iter(
+            await call.rows(_answer(call, one, batches.get(one, [])) for one in partitions)
+        )
+        topics = await call.rows(
+            (t.topic, list(islice(answers, len(t.partitions)))) for t in request.topics
+        )
+        return await self._work.run(
+            encode_fetch_response(call.version, call.throttle_ms(), KafkaCode.NONE, topics)
+        )
 
     async def _wait(
         self, call: KafkaCall, request: Any, partitions: list[FetchedPartition]

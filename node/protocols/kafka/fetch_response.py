@@ -6,6 +6,7 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from node.api.work import Steps
 from node.protocols.kafka.errors import KafkaCode
 
 _FIRST_LOG_START_VERSION, _FIRST_SESSION_VERSION = 5, 7
@@ -14,6 +15,7 @@ _PARTITION = struct.Struct(">ihqq")
 _NO_REPLICA = struct.pack(">i", -1)
 # A transport writes one large part faster than many small ones.
 _JOINED_BYTES_MAX = 16 << 10
+_QUICK_ROWS, _ROW_US = 1_000, 2
 
 
 class FetchAnswer(NamedTuple):
@@ -32,13 +34,14 @@ def encode_fetch_response(
     throttle_ms: int,
     code: KafkaCode,
     topics: Sequence[tuple[str, Sequence[FetchAnswer]]],
-) -> list[bytes]:
+) -> Steps[list[bytes]]:
     is_flexible = version >= _FIRST_FLEXIBLE_VERSION
     length, no_tags = (_compact_length, b"\0") if is_flexible else (_length, b"")
     after_offsets = length(0)  # Aborted records are never sent, so none need be listed.
     if version >= _FIRST_PREFERRED_REPLICA_VERSION:
         after_offsets += _NO_REPLICA
     parts: list[bytes] = []
+    rows = 0
     text = bytearray(throttle_ms.to_bytes(4))
     if version >= _FIRST_SESSION_VERSION:
         text += struct.pack(">hi", code, 0)
@@ -59,7 +62,11 @@ def encode_fetch_response(
                     parts += (bytes(text), batch) if text else (batch,)
                     text.clear()
             text += no_tags
+            if (rows := rows + 1) > _QUICK_ROWS:
+                yield _ROW_US
         text += no_tags
+        if (rows := rows + 1) > _QUICK_ROWS:
+            yield _ROW_US
     return [*parts, bytes(text + no_tags)]
 
 

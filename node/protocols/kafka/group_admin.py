@@ -51,7 +51,7 @@ class KafkaGroupAdmin(KafkaModule):
             return ListGroupsResponse(error_code=group_code(call, why), groups=[])
         states = {state.strip().lower() for state in request.states_filter or ()}
         types = {name.strip().lower() for name in request.types_filter or ()}
-        listed = [
+        listed = await call.rows(
             ListGroupsResponse.ListedGroup(
                 group_id=group.name,
                 protocol_type=group.protocol_type,
@@ -61,7 +61,7 @@ class KafkaGroupAdmin(KafkaModule):
             for group in groups
             if (not states or group.state.value.lower() in states)
             and (not types or _GROUP_TYPE in types)
-        ]
+        )
         return ListGroupsResponse(error_code=0, groups=listed)
 
     async def _describe(self, call: KafkaCall, request: Any) -> Any:

@@ -19,6 +19,7 @@ from kafka.protocol.consumer.group import (
 from node.api.groups import (
     CONSUMER_PROTOCOL_TYPE,
     GROUP_PROTOCOLS_MAX,
+    GROUP_TOPICS_MAX,
     Failure,
     GroupAssignment,
     GroupError,
@@ -33,9 +34,11 @@ from node.protocols.kafka.consumer_protocol import parse_assignment, subscribed_
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.rpc.errors import RequestRefused
 
 # Larger assignments are passed on without being read, and listings do not show their partitions.
 _PARSED_BYTES_MAX = 1 << 20
+_NAME_BYTES = 4  # Metadata and assignments can name a topic in about this many bytes.
 
 
 class KafkaGroupMembers(KafkaModule):
@@ -55,7 +58,7 @@ class KafkaGroupMembers(KafkaModule):
     async def _join(self, call: KafkaCall, request: Any) -> Any:
         try:
             joined = await self._groups.join(
-                request.group_id, _join_of(call, request), call.context
+                request.group_id, await _join_of(call, request), call.context
             )
         except FAILURES as why:
             given_id = why.member_id if isinstance(why, GroupRefused) else ""
@@ -72,12 +75,15 @@ class KafkaGroupMembers(KafkaModule):
     async def _sync(self, call: KafkaCall, request: Any) -> Any:
         given = {one.member_id: bytes(one.assignment) for one in request.assignments}
         is_parsed = sum(map(len, given.values())) <= _PARSED_BYTES_MAX
+        assignments = {}
+        for member_id, data in given.items():
+            assignments[member_id] = (
+                parse_assignment(data) if is_parsed else GroupAssignment(data=data)
+            )
+            await call.pace(1 + len(data) // _NAME_BYTES)
         sync = GroupSync(
             claim=_claim(request),
-            assignments={
-                member_id: parse_assignment(data) if is_parsed else GroupAssignment(data=data)
-                for member_id, data in given.items()
-            },
+            assignments=assignments,
             protocol_type=request.protocol_type,
             protocol=request.protocol_name,
         )
@@ -105,7 +111,9 @@ class KafkaGroupMembers(KafkaModule):
         if call.version < 3:
             claims = [MemberClaim(request.member_id)]
         else:
-            claims = [MemberClaim(one.member_id, one.group_instance_id) for one in request.members]
+            claims = await call.rows(
+                MemberClaim(one.member_id, one.group_instance_id) for one in request.members
+            )
         try:
             errors = await self._groups.leave(request.group_id, claims, call.context)
         except FAILURES as why:
@@ -131,11 +139,18 @@ def _claim(request: Any) -> MemberClaim:
     return MemberClaim(request.member_id, request.group_instance_id, request.generation_id)
 
 
-def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
+async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
     protocols = {one.name: bytes(one.metadata) for one in request.protocols}
     is_read = (
         request.protocol_type == CONSUMER_PROTOCOL_TYPE and len(protocols) <= GROUP_PROTOCOLS_MAX
     )
+    topics: set[str] = set()
+    for metadata in protocols.values() if is_read else ():
+        topics.update(subscribed_topics([metadata]))
+        if len(topics) > GROUP_TOPICS_MAX:
+            text = f"a consumer group can use {GROUP_TOPICS_MAX} topics at most"
+            raise RequestRefused("QUOTA", text)
+        await call.pace(len(metadata) // _NAME_BYTES)
     rebalance_timeout_ms = request.rebalance_timeout_ms
     return GroupJoin(
         member_id=request.member_id,
@@ -148,7 +163,7 @@ def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
         ),
         protocol_type=request.protocol_type,
         protocols=protocols,
-        topics=subscribed_topics(protocols.values()) if is_read else (),
+        topics=tuple(sorted(topics)),
         requires_member_id=call.version >= 4,
     )
 

@@ -55,13 +55,15 @@ class KafkaGroupOffsets(KafkaModule):
     async def _commit(self, call: KafkaCall, request: Any) -> Any:
         generation = request.generation_id_or_member_epoch
         claim = MemberClaim(request.member_id, request.group_instance_id, generation)
-        offsets = _offsets_of(request)
+        offsets = await _offsets_of(call, request)
         try:
             failures = await self._groups.commit(request.group_id, claim, offsets, call.context)
         except FAILURES as why:
             failures = dict.fromkeys(offsets, why)
         entry = OffsetCommitResponse.OffsetCommitResponseTopic
-        results = _results(call, request, failures, entry, entry.OffsetCommitResponsePartition)
+        results = await _results(
+            call, request, failures, entry, entry.OffsetCommitResponsePartition
+        )
         return OffsetCommitResponse(topics=results)
 
     async def _stage(self, call: KafkaCall, request: Any) -> Any:
@@ -80,7 +82,7 @@ class KafkaGroupOffsets(KafkaModule):
                 raise KafkaRefused(code, refused.error.message) from refused
 
         claim = MemberClaim(request.member_id, request.group_instance_id, request.generation_id)
-        offsets = _offsets_of(request)
+        offsets = await _offsets_of(call, request)
         failures: Mapping[PartitionName, Failure | KafkaRefused]
         try:
             failures = await self._groups.commit(
@@ -89,36 +91,41 @@ class KafkaGroupOffsets(KafkaModule):
         except (*FAILURES, KafkaRefused) as why:
             failures = dict.fromkeys(offsets, why)
         entry = TxnOffsetCommitResponse.TxnOffsetCommitResponseTopic
-        results = _results(call, request, failures, entry, entry.TxnOffsetCommitResponsePartition)
+        results = await _results(
+            call, request, failures, entry, entry.TxnOffsetCommitResponsePartition
+        )
         return TxnOffsetCommitResponse(topics=results)
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
-        names = {
-            (_full_name(topic.name), one.partition_index): None
+        names = await call.rows(
+            (_full_name(topic.name), one.partition_index)
             for topic in request.topics
             for one in topic.partitions
-        }
+        )
         try:
             failures = await self._groups.delete_offsets(
-                request.group_id, list(names), call.context
+                request.group_id, list(dict.fromkeys(names)), call.context
             )
         except FAILURES as why:
             return OffsetDeleteResponse(error_code=group_code(call, why), topics=[])
         entry = OffsetDeleteResponse.OffsetDeleteResponseTopic
-        results = _results(call, request, failures, entry, entry.OffsetDeleteResponsePartition)
+        results = await _results(
+            call, request, failures, entry, entry.OffsetDeleteResponsePartition
+        )
         return OffsetDeleteResponse(error_code=0, topics=results)
 
     async def _fetch(self, call: KafkaCall, request: Any) -> Any:
         asked: dict[str, dict[int, None]] = {}
         for topic in request.topics or ():
             asked.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
-        names = [(_full_name(name), n) for name, partitions in asked.items() for n in partitions]
+            await call.pace()
+        names = await call.rows((_full_name(name), n) for name in asked for n in asked[name])
         code = KafkaCode.NONE
         try:
             offsets, failures = await self._groups.fetch_offsets(
                 request.group_id, None if request.topics is None else names, call.context
             )
-            codes = {name: group_code(call, why) for name, why in failures.items()}
+            codes = dict(await call.rows((n, group_code(call, why)) for n, why in failures.items()))
             for staged in [name for name, one in offsets.items() if not one.is_stable]:
                 if request.require_stable:
                     offsets[staged], codes[staged] = _NO_OFFSET, KafkaCode.UNSTABLE_OFFSET_COMMIT
@@ -144,7 +151,10 @@ class KafkaGroupOffsets(KafkaModule):
             )
 
         topics = [
-            entry(name=name, partitions=[result((_full_name(name), n)) for n in partitions])
+            entry(
+                name=name,
+                partitions=await call.rows(result((_full_name(name), n)) for n in partitions),
+            )
             for name, partitions in asked.items()
         ]
         return OffsetFetchResponse(error_code=code, topics=topics)
@@ -166,14 +176,16 @@ def _partition_code(code: KafkaCode, version: int) -> KafkaCode:
     return KafkaCode.NOT_COORDINATOR if code is KafkaCode.COORDINATOR_NOT_AVAILABLE else code
 
 
-def _offsets_of(request: Any) -> dict[PartitionName, CommittedOffset]:
-    return {
-        (_full_name(topic.name), one.partition_index): CommittedOffset(
-            one.committed_offset, one.committed_metadata or ""
+async def _offsets_of(call: KafkaCall, request: Any) -> dict[PartitionName, CommittedOffset]:
+    pairs = (
+        (
+            (_full_name(topic.name), one.partition_index),
+            CommittedOffset(one.committed_offset, one.committed_metadata or ""),
         )
         for topic in request.topics
         for one in topic.partitions
-    }
+    )
+    return dict(await call.rows(pairs))
 
 
 def _full_name(name: str) -> str:
@@ -183,7 +195,7 @@ def _full_name(name: str) -> str:
         return _NO_TOPIC
 
 
-def _results(
+async def _results(
     call: KafkaCall,
     request: Any,
     failures: Mapping[PartitionName, Failure | KafkaRefused],
@@ -194,9 +206,9 @@ def _results(
     results = []
     for topic in request.topics:
         name, indexes = _full_name(topic.name), (one.partition_index for one in topic.partitions)
-        partitions = [
+        partitions = await call.rows(
             partition_entry(partition_index=n, error_code=group_code(call, failures.get((name, n))))
             for n in indexes
-        ]
+        )
         results.append(topic_entry(name=topic.name, partitions=partitions))
     return results

@@ -52,6 +52,7 @@ class LogDirRequests(KafkaModule):
             ]
             if name is not None and partitions:
                 rows.append(_StoredTopic(name=name, partitions=partitions))
+            await call.pace(len(sizes))
         directory = _Directory(
             log_dir=self._path,
             topics=rows,
@@ -82,7 +83,9 @@ class LogDirRequests(KafkaModule):
                 elif not code and index not in here[topic.name]:
                     code = KafkaCode.REPLICA_NOT_AVAILABLE
                 partitions.append(row(partition_index=index, error_code=call.fail(code)))
+                await call.pace()
             rows.append(_MovedTopic(topic_name=topic.name, partitions=partitions))
+            await call.pace()
         return wire.AlterReplicaLogDirsResponse(results=rows)
 
     def _partitions_here(self, topic: Topic | RequestRefused) -> set[int]:

@@ -45,7 +45,9 @@ class KafkaLogOffsets(KafkaModule):
         call.limit_time(_LIST_TIMEOUT_MS)
         is_committed = request.isolation_level == READ_COMMITTED
         topics = await _by_topic(request, partial(self._list_partition, call, is_committed))
-        return ListOffsetsResponse(topics=[_ListedTopic(name=n, partitions=p) for n, p in topics])
+        return ListOffsetsResponse(
+            topics=await call.rows(_ListedTopic(name=n, partitions=p) for n, p in topics)
+        )
 
     async def _list_partition(
         self, call: KafkaCall, is_committed: bool, name: str, wanted: Any
@@ -95,7 +97,7 @@ class KafkaLogOffsets(KafkaModule):
         timeout_ms = max(request.timeout_ms, _DELETE_TIMEOUT_MS_MIN)
         call.limit_time(min(timeout_ms, _DELETE_TIMEOUT_MS_MAX))
         topics = await _by_topic(request, partial(self._delete_in_partition, call))
-        results = [_DeletedTopic(name=name, partitions=partitions) for name, partitions in topics]
+        results = await call.rows(_DeletedTopic(name=n, partitions=p) for n, p in topics)
         return DeleteRecordsResponse(topics=results)
 
     async def _delete_in_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
@@ -123,7 +125,7 @@ class KafkaLogOffsets(KafkaModule):
 
 async def _by_topic(
     request: Any, answer: Callable[[str, Any], Awaitable[Any]]
-) -> list[tuple[str, list[Any]]]:
+) -> Iterable[tuple[str, list[Any]]]:
     """Answers all partitions of a request concurrently. `answer` must not raise RequestRefused."""
     asked = [(topic.name, one) for topic in request.topics for one in topic.partitions]
 
@@ -132,7 +134,7 @@ async def _by_topic(
         return await answer(*pair)
 
     answers = iter(await ask_all(asked, ask))
-    return [(topic.name, list(islice(answers, len(topic.partitions)))) for topic in request.topics]
+    return ((topic.name, list(islice(answers, len(topic.partitions)))) for topic in request.topics)
 
 
 def checked_name(name: str, partition: int) -> str:

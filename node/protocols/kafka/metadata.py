@@ -124,6 +124,7 @@ class MetadataRequests(KafkaModule):
                     code = call.fail(KafkaCode.UNKNOWN_TOPIC_ID)
                     name = None if call.version >= 12 else ""
                     rows.append(_TopicRow(error_code=code, name=name, topic_id=topic.topic_id))
+                await call.pace()
         return names
 
     async def _find(self, call: KafkaCall, names: Iterable[str]) -> dict[str, Topic | KafkaCode]:

@@ -54,6 +54,7 @@ class PlacementRequests(KafkaModule):
         for topic in request.topics:
             targets = ((one.partition_index, one.replicas) for one in topic.partitions)
             asked.setdefault(topic.name, {}).update(targets)
+            await call.pace()
         try:
             await self._definitions.require_cluster_admin("ReassignReplicas", call.context)
             await self._topology.await_current(call.context)
@@ -63,10 +64,10 @@ class PlacementRequests(KafkaModule):
         rows = []
         for name, topic in topics.items():
             results = await self._reassign(call, topic, asked[name], may_resize=may_resize)
-            partitions = [
+            partitions = await call.rows(
                 _Reassigned.ReassignablePartitionResponse(partition_index=index, **fields)
                 for index, fields in zip(asked[name], results, strict=True)
-            ]
+            )
             rows.append(_Reassigned(name=name, partitions=partitions))
         return response(
             allow_replication_factor_change=may_resize, error_message=None, responses=rows
@@ -127,6 +128,8 @@ class PlacementRequests(KafkaModule):
         for name, topic in topics.items():
             if request.topics is not None and name not in asked:
                 continue
+            wanted = set(asked.get(name, ()))
+            await call.pace(topic.partitions)
             partitions = [
                 _MovingTopic.OngoingPartitionReassignment(
                     partition_index=index,
@@ -135,7 +138,7 @@ class PlacementRequests(KafkaModule):
                     removing_replicas=[node_id for node_id in present if node_id not in desired],
                 )
                 for index, (present, desired) in self._topology.moves(topic).items()
-                if request.topics is None or index in asked[name]
+                if request.topics is None or index in wanted
             ]
             if partitions:
                 rows.append(_MovingTopic(name=name, partitions=partitions))
@@ -147,6 +150,7 @@ class PlacementRequests(KafkaModule):
         asked: dict[str, dict[int, None]] = {}
         for one in request.topic_partitions or ():
             asked.setdefault(one.topic, {}).update(dict.fromkeys(one.partitions))
+            await call.pace()
         topics: Mapping[str, Topic | RequestRefused]
         try:
             await self._definitions.require_cluster_admin("TransferLeader", call.context)
@@ -157,11 +161,13 @@ class PlacementRequests(KafkaModule):
         except RequestRefused as refused:
             # Version 0 has no error code for the whole request.
             failure = cluster_failure(call, refused)
-            rows = [_elected(name, dict.fromkeys(asked[name], failure)) for name in asked]
+            rows = [
+                await _elected(call, name, dict.fromkeys(asked[name], failure)) for name in asked
+            ]
             code = failure["error_code"]
             return wire.ElectLeadersResponse(error_code=code, replica_election_results=rows)
         rows = [
-            _elected(name, await self._elect_all(call, kind, topic, asked.get(name)))
+            await _elected(call, name, await self._elect_all(call, kind, topic, asked.get(name)))
             for name, topic in topics.items()
         ]
         return wire.ElectLeadersResponse(replica_election_results=rows)
@@ -236,6 +242,8 @@ def _needs_election(kind: int, place: PartitionPlace) -> bool:
     return not place.leader or (kind != _UNCLEAN and place.leader != place.replicas[0])
 
 
-def _elected(name: str, results: Mapping[int, _Fields]) -> Any:
-    rows = [_Elected.PartitionResult(partition_id=i, **fields) for i, fields in results.items()]
+async def _elected(call: KafkaCall, name: str, results: Mapping[int, _Fields]) -> Any:
+    rows = await call.rows(
+        _Elected.PartitionResult(partition_id=i, **fields) for i, fields in results.items()
+    )
     return _Elected(topic=name, partition_result=rows)

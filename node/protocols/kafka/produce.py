@@ -47,6 +47,7 @@ RECORD_ERRORS_MAX = 1_000  # in one response
 _FIRST_RECORD_ERRORS_VERSION = 8
 # Examining a record alone takes about as long as decoding this many bytes of a batch.
 _EXAMINED_RECORD_BYTES = 512
+_EXAMINED_BYTE_COST = 8  # A record may consist of empty headers.
 _RECORD_FAULTS = (
     KafkaCode.INVALID_RECORD,
     KafkaCode.INVALID_TIMESTAMP,
@@ -121,6 +122,7 @@ class KafkaProduce(KafkaModule):
             for batches in topics:
                 for pending in batches:
                     await self._finish(call, order, pending, received_at)
+                    await call.pace()
         finally:
             finished.set_result(None)
         if request.acks == 0:
@@ -130,7 +132,9 @@ class KafkaProduce(KafkaModule):
         if call.first_error and call.version >= _FIRST_RECORD_ERRORS_VERSION:
             await self._name_invalid_records(request, topics)
         responses = [
-            _TopicResponse(name=topic.name, partition_responses=list(map(_response, batches)))
+            _TopicResponse(
+                name=topic.name, partition_responses=await call.rows(map(_response, batches))
+            )
             for topic, batches in zip(request.topic_data, topics, strict=True)
         ]
         return ProduceResponse(responses=responses)
@@ -147,6 +151,7 @@ class KafkaProduce(KafkaModule):
         held: dict[ProducerEpoch, list[_HeldBatch]] = {}
         for topic in request.topic_data:
             topics.append(batches := [])
+            await call.pace()
             for one in topic.partition_data:
                 batches.append(pending := _PendingBatch((topic.name, one.index)))
                 data = bytes(one.records or b"")
@@ -224,7 +229,7 @@ class KafkaProduce(KafkaModule):
             decoder = KafkaBatchDecoder(data, header)
             for size in decoder.steps(target.limits.batch_bytes_max):
                 await self._yield_after(size)
-            batch = decoder.batch()
+            batch = decoder.batch
             del decoder
         pending.answered = await self._api.append(target, batch, pending.sequence, call.context)
         if pending.sequence is not None:
@@ -273,13 +278,15 @@ class KafkaProduce(KafkaModule):
             return faults  # The batch was refused for its own size, without being decoded.
         async with self._decoding:
             with suppress(KafkaRefused):  # The error message describes a fault of the whole batch.
-                records = KafkaBatchDecoder(data, parse_header(data)).examine(limits)
-                for index, (size, fault) in enumerate(records):
+                decoder = KafkaBatchDecoder(data, parse_header(data))
+                for size in decoder.decompression(limits.batch_bytes_max):
+                    await self._yield_after(size)
+                for index, (size, fault) in enumerate(decoder.examine(limits)):
                     if fault is not None:
                         faults[index] = str(fault)
                     if len(faults) == count_max:
                         break
-                    await self._yield_after(size + _EXAMINED_RECORD_BYTES)
+                    await self._yield_after(_EXAMINED_BYTE_COST * size + _EXAMINED_RECORD_BYTES)
         await self._yield_after(RUN_BYTES)
         return faults
 

@@ -54,6 +54,7 @@ class QuotaRequests(KafkaModule):
             if values and all(_matches(one, name) for one in request.components):
                 entity = _Described.EntityData(entity_type=_USER, entity_name=name)
                 entries.append(_Described(entity=[entity], values=values))
+            await call.pace()
         return wire.DescribeClientQuotasResponse(**SUCCESS, entries=entries)
 
     async def _alter(self, call: KafkaCall, request: Any) -> Any:
@@ -70,10 +71,10 @@ class QuotaRequests(KafkaModule):
                     await security.for_new_user(principal, security.set_quota, change, call.context)
             except FAILURES as why:
                 outcome = failure(call, why)
-            entity = [
+            entity = await call.rows(
                 _Altered.EntityData(entity_type=one.entity_type, entity_name=one.entity_name)
                 for one in entry.entity
-            ]
+            )
             results.append(_Altered(**outcome, entity=entity))
         return wire.AlterClientQuotasResponse(entries=results)
 

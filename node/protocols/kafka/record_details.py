@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import islice
 
 from google.protobuf.message import DecodeError
 
@@ -11,6 +12,7 @@ from node.api.records import (
     HEADERS_MAX,
     NUMBER_MAX,
     WireProtocol,
+    fields_of,
     is_ordinary_name,
     payload_of,
     protocol_data,
@@ -21,6 +23,7 @@ from quorumq.v1 import records_pb2 as pb
 KafkaHeader = tuple[str, bytes | None]
 
 KAFKA_HEADERS_MAX = 10_000
+_UNCOUNTED_BYTES_MAX, _UNCOUNTED_HEADER_BYTES_MAX = 64 << 10, 256
 _NUMBERS = {
     pb.HEADER_TYPE_INT64: struct.Struct(">q"),
     pb.HEADER_TYPE_TIMESTAMP_MS: struct.Struct(">q"),
@@ -84,7 +87,21 @@ def restore_details(record: pb.Record, timestamp_ms: int, headers: list[KafkaHea
 
 def _details(record: pb.Record) -> KafkaRecordDetails:
     """Any producer can write protocol data, so details that cannot be parsed are ignored."""
+    payload = payload_of(record, WireProtocol.KAFKA) or b""
     try:
-        return KafkaRecordDetails.FromString(payload_of(record, WireProtocol.KAFKA) or b"")
+        if len(payload) > _UNCOUNTED_BYTES_MAX:
+            _count_fields(memoryview(payload))
+        return KafkaRecordDetails.FromString(payload)
     except DecodeError:
         return KafkaRecordDetails()
+
+
+def _count_fields(payload: memoryview) -> None:
+    """Raises DecodeError for more fields than this module writes. An empty header would grow from
+    two bytes to 64 when it is parsed."""
+    for count, (_, _, start, end) in enumerate(fields_of(payload), 1):
+        is_long = end - start > _UNCOUNTED_HEADER_BYTES_MAX
+        if count > KAFKA_HEADERS_MAX + 2 or (
+            is_long and any(islice(fields_of(payload[start:end]), 3, 4))
+        ):
+            raise DecodeError("too many fields")

@@ -6,13 +6,14 @@ each section of tagged fields. This check follows the same schemas and allocates
 
 from __future__ import annotations
 
-from functools import cache
 from struct import Struct
 from struct import error as ShortRead
 from typing import Any, NamedTuple
 
 ELEMENTS_MAX = 50_000  # This counts the array elements and tagged fields of one request.
 STRING_BYTES_MAX = 32_767
+STEP_ELEMENTS = 1_000  # Checking and decoding these takes a few milliseconds.
+_TAGS_MAX = 100  # of one structure
 _COPIED_BYTES_MAX = 128 << 20
 
 _INT16, _INT32 = Struct(">h"), Struct(">i")
@@ -22,6 +23,10 @@ _SIZES |= {"int64": 8, "float64": 8, "uuid": 16}
 
 class MalformedRequest(Exception):
     """A client sent bytes that are not a request that this node accepts."""
+
+
+class LongStruct(Exception):
+    """A structure has too many elements to be checked and decoded at once."""
 
 
 class _Step(NamedTuple):
@@ -38,26 +43,59 @@ class RequestCheck:
     """Walks over one request. Its methods return the next position, or raise MalformedRequest."""
 
     def __init__(self, data: memoryview, *, is_flexible: bool) -> None:
+        self.elements = 0
         self._data = data
         self._is_flexible = is_flexible
-        self._elements = 0
+        self._elements_max = STEP_ELEMENTS
         self._copied = 0
 
-    def body(self, request: Any, version: int) -> None:
-        """Checks the data as the body of a request class. Like Kafka, it ignores trailing bytes."""
+    def struct(self, struct: Any, version: int, at: int = 0, *, is_nested: bool = False) -> int:
+        """Checks a request body or an element of it. Like Kafka, it ignores what follows.
+
+        Raises LongStruct, as if it had not been called, if that takes more than one step.
+        """
+        before = self.elements, self._copied
+        self._elements_max = self.elements + STEP_ELEMENTS
         try:
-            end = self._walk(_plan(request, version), 0)
+            return self._checked(_plan(struct, version, self._is_flexible, is_nested), at)
+        except LongStruct:
+            self.elements, self._copied = before
+            raise
+
+    def value(self, field: Any, version: int, at: int, *, is_element: bool = False) -> int:
+        """Checks a field that is not an array."""
+        return self._checked((_step(field, version, self._is_flexible, is_element),), at)
+
+    def array_length(self, field: Any, version: int, at: int) -> tuple[int, int]:
+        """Returns the length, which is -1 for null, and the position of the first element."""
+        length, at = self._length("array", at)
+        if length < 0 and (length != -1 or not field.nullable_for_version_q(version)):
+            raise MalformedRequest(f"a required array field has the length {length}")
+        self._elements_max = ELEMENTS_MAX
+        self._count(max(length, 0))
+        return length, at
+
+    def end_of(self, struct: Any, version: int, at: int, *, is_nested: bool) -> int:
+        """Checks what follows the last field of a structure."""
+        self._elements_max = ELEMENTS_MAX
+        last = _plan(struct, version, self._is_flexible, is_nested)[-1]
+        return self._checked((last._replace(fixed=0),), at)
+
+    def _checked(self, steps: tuple[_Step, ...], at: int) -> int:
+        try:
+            end = self._walk(steps, at)
         except (IndexError, ShortRead):
             end = len(self._data) + 1
         if end > len(self._data):
             raise MalformedRequest("the request is truncated")
+        return end
 
     def tagged_fields(self, at: int, known: frozenset[int] = frozenset()) -> int:
         count, at = self._varint(at)
-        self._count(count)
         self._copied += len(self._data) if count else 0
-        if self._copied > _COPIED_BYTES_MAX:
+        if count > _TAGS_MAX or self._copied > _COPIED_BYTES_MAX:
             raise MalformedRequest("the request has too many tagged fields")
+        self._count(count)
         for _ in range(count):
             tag, at = self._varint(at)
             size, at = self._varint(at)
@@ -105,36 +143,39 @@ class RequestCheck:
         raise MalformedRequest("a variable-length integer has more than five bytes")
 
     def _count(self, elements: int) -> None:
-        self._elements += elements
-        if self._elements > ELEMENTS_MAX:
+        self.elements += elements
+        if self.elements > ELEMENTS_MAX:
             raise MalformedRequest(f"the request has more than {ELEMENTS_MAX} elements")
+        if self.elements > self._elements_max:
+            raise LongStruct
 
 
-@cache
-def _plan(request: Any, version: int) -> tuple[_Step, ...]:
-    is_flexible = request.flexible_version_q(version)
+_PLANS: dict[tuple[int, int], tuple[_Step, ...]] = {}  # Schemas are permanent, but not hashable.
 
-    def of_struct(struct: Any, *, is_nested: bool = True) -> tuple[_Step, ...]:
-        steps: list[_Step] = []
-        fixed = 0
-        for field in struct.untagged_fields(version):
-            step = of_field(field)
-            fixed += step.fixed
-            if step.kind:
-                steps.append(step._replace(fixed=fixed))
-                fixed = 0
-        # Nothing follows the outermost tagged fields, so the decoder may read those.
-        tagged = (f.tag for f in struct.fields.values() if is_nested and f.tagged_field_q(version))
-        return (*steps, _Step(fixed, "tags" if is_flexible else "", known_tags=frozenset(tagged)))
 
-    def of_field(field: Any, *, is_element: bool = False) -> _Step:
-        is_nullable = field.nullable_for_version_q(version) and not is_element
-        if field.is_struct_array():
-            return _Step(0, "array", is_nullable, of_struct(field.array_of))
-        if field.is_array():
-            return _Step(0, "array", is_nullable, (of_field(field.array_of, is_element=True),))
-        if field.type_str in ("string", "bytes", "records"):
-            return _Step(0, field.type_str, is_nullable)
-        return _Step(_SIZES[field.type_str])
+def _plan(struct: Any, version: int, is_flexible: bool, is_nested: bool) -> tuple[_Step, ...]:
+    if (plan := _PLANS.get((id(struct), version))) is not None:
+        return plan
+    steps: list[_Step] = []
+    fixed = 0
+    for field in struct.untagged_fields(version):
+        step = _step(field, version, is_flexible)
+        fixed += step.fixed
+        if step.kind:
+            steps.append(step._replace(fixed=fixed))
+            fixed = 0
+    # Nothing follows the outermost tagged fields, so the decoder may read those.
+    tagged = (f.tag for f in struct.fields.values() if is_nested and f.tagged_field_q(version))
+    steps.append(_Step(fixed, "tags" if is_flexible else "", known_tags=frozenset(tagged)))
+    return _PLANS.setdefault((id(struct), version), tuple(steps))
 
-    return of_struct(request._struct, is_nested=False)
+
+def _step(field: Any, version: int, is_flexible: bool, is_element: bool = False) -> _Step:
+    is_nullable = field.nullable_for_version_q(version) and not is_element
+    if field.is_struct_array():
+        return _Step(0, "array", is_nullable, _plan(field.array_of, version, is_flexible, True))
+    if field.is_array():
+        return _Step(0, "array", is_nullable, (_step(field.array_of, version, is_flexible, True),))
+    if field.type_str in ("string", "bytes", "records"):
+        return _Step(0, field.type_str, is_nullable)
+    return _Step(_SIZES[field.type_str])

@@ -58,15 +58,18 @@ class ScramRequests(KafkaModule):
                     if mechanism in users[name]
                 ]
             results.append(_Described(user=name, **outcome, credential_infos=infos))
+            await call.pace()
         return response(**SUCCESS, results=results)
 
     async def _alter(self, call: KafkaCall, request: Any) -> Any:
         by_user = defaultdict[str, list[_Change]](list)
         for one in request.deletions:
             by_user[one.name].append((one.mechanism, None))
+            await call.pace()
         for one in request.upsertions:
             credential = SaltedPassword(one.iterations, bytes(one.salt), bytes(one.salted_password))
             by_user[one.name].append((one.mechanism, credential))
+            await call.pace()
         results = []
         for name, changes in by_user.items():
             await asyncio.sleep(0)

@@ -52,7 +52,7 @@ class KafkaServer(ProtocolServer):
             ScramRequests(parts),
             QuotaRequests(parts),
             KafkaProduce(api),
-            KafkaFetch(api.log_reading),
+            KafkaFetch(api.log_reading, api.work),
             KafkaLogOffsets(api),
             KafkaCoordinators(parts),
             KafkaGroupMembers(parts),

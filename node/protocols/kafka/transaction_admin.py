@@ -82,7 +82,7 @@ class KafkaTransactionAdmin(KafkaModule):
                 # This is the only code that makes the Java client repeat the request.
                 retry = KafkaCode.COORDINATOR_LOAD_IN_PROGRESS
                 code = call.fail(retry if refused.error.retriable else refused)
-        listed = [
+        listed = await call.rows(
             response.TransactionState(
                 transactional_id=one.transactional_id,
                 producer_id=one.producer_id,
@@ -90,7 +90,7 @@ class KafkaTransactionAdmin(KafkaModule):
             )
             for one in found
             if (not states or _STATES[one.state] in states) and (not ids or one.producer_id in ids)
-        ]
+        )
         unknown = sorted(states - _KNOWN_STATES)
         return response(error_code=code, unknown_state_filters=unknown, transaction_states=listed)
 
@@ -146,14 +146,17 @@ class KafkaTransactionAdmin(KafkaModule):
         asked: dict[str, dict[int, None]] = {}
         for topic in request.topics:
             asked.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
+            await call.pace()
         topics = []
         for name, numbers in asked.items():
             partitions = [await self._producers_entry(call, name, number) for number in numbers]
             topics.append(_ProducersTopic(name=name, partitions=partitions))
+            await call.pace()
         return wire.DescribeProducersResponse(topics=topics)
 
     async def _producers_entry(self, call: KafkaCall, name: str, partition: int) -> Any:
         entry = _ProducersTopic.PartitionResponse
+        await call.pace()
         code, message, states = KafkaCode.NONE, None, []
         try:
             producers = await self._producers_of(call, name, partition)
@@ -194,11 +197,14 @@ class KafkaTransactionAdmin(KafkaModule):
                     for n in topic.partition_indexes
                 ]
                 topics.append(_MarkerTopic(name=topic.name, partitions=partitions))
+                await call.pace()
             results.append(_MarkerResult(producer_id=marker.producer_id, topics=topics))
+            await call.pace()
         return WriteTxnMarkersResponse(markers=results)
 
     async def _abort(self, call: KafkaCall, marker: Any, name: str, partition: int) -> KafkaCode:
         """Aborts the whole transaction, because a marker in one partition would tear it."""
+        await call.pace()
         if marker.transaction_result:
             return call.fail(KafkaCode.INVALID_REQUEST)
         try:

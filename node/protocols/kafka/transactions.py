@@ -91,12 +91,12 @@ class KafkaTransactions(KafkaModule):
         results = [
             _AddedTopic(
                 name=topic.name,
-                results_by_partition=[
+                results_by_partition=await call.rows(
                     _AddedTopic.AddPartitionsToTxnPartitionResult(
                         partition_index=n, partition_error_code=codes.get((topic.name, n), others)
                     )
                     for n in topic.partitions
-                ],
+                ),
             )
             for topic in topics
         ]

@@ -2,6 +2,7 @@
 
 import struct
 import tracemalloc
+from random import Random
 
 import pytest
 from kafka.record.memory_records import MemoryRecords
@@ -11,6 +12,7 @@ from node.protocols.kafka import batch_decoder
 from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
 from node.protocols.kafka.batch_encoder import STEP_ITEMS, encode_steps, gap_marker
 from node.protocols.kafka.batch_format import parse_header
+from node.protocols.kafka.decompression import decompress
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.records.compression import decompressed
 from node.records.ingest import ingest
@@ -100,7 +102,7 @@ def test_a_large_batch_is_converted_in_steps():
     data = sent(records, "lz4")
     steps = list(KafkaBatchDecoder(data, parse_header(data)).steps(1 << 20))
     assert len(steps) > 3
-    assert sum(step > RUN_BYTES for step in steps) == 1
+    assert max(steps) < 2 * RUN_BYTES
     assert round_trip(records, "lz4") == records
     assert len(list(MemoryRecords(fetched(stored(data), len(records))))) == 2
 
@@ -200,3 +202,34 @@ def test_a_gap_ends_with_an_abort_marker(end):
     assert batch.validate_crc()
     assert (batch.is_control_batch, batch.is_transactional, batch.next_offset) == (True, True, end)
     assert [(record.offset, record.abort) for record in batch] == [(end - 1, True)]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_decompression_takes_steps_and_ends_at_its_limit(form):
+    body = Random(1).randbytes(200_000).hex().encode()
+    codec, data = compressed_forms(body)[form]
+    parts = list(decompress(codec, memoryview(data), len(body)))
+    assert b"".join(parts) == body
+    assert len(parts) > 2 or form in ("none", "raw snappy", "lz4")
+    with pytest.raises(KafkaRefused, match="exceeds"):
+        list(decompress(codec, memoryview(data), len(body) - 1))
+
+
+@pytest.mark.parametrize("form", ["gzip", "lz4", "zstd"])
+def test_endless_empty_frames_are_refused(form):
+    codec, frame = compressed_forms(b"")[form]
+    with pytest.raises(KafkaRefused, match="too many"):
+        list(decompress(codec, memoryview(frame * 100_000), 1 << 20))
+
+
+def test_many_headers_take_several_steps_in_both_directions():
+    records = [(NOW_MS, None, b"v", [("", b"\x12" * 30)] * 3_000)] * 4
+    data = sent(records, "zstd")
+    assert len(list(KafkaBatchDecoder(data, parse_header(data)).steps(1 << 20))) > 4
+    assert round_trip(records, "zstd") == records
+    assert len(list(MemoryRecords(fetched(stored(data), len(records))))) == 4
+
+
+def test_details_with_more_fields_than_a_producer_can_cause_are_ignored():
+    record = pb.Record(value=b"v", protocol_data=b"\x02" + b"\x12\x00" * 100_000)
+    assert read_back(fetched(encode_batch([record]), 1)) == {0: (7, None, b"v", [])}

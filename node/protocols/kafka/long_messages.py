@@ -1,0 +1,134 @@
+"""Decodes and encodes messages with thousands of elements in steps.
+
+kafka-python handles a whole structure in one call. These classes take long structures apart, and
+pass it the short ones within them.
+"""
+
+from __future__ import annotations
+
+from io import BytesIO
+from typing import Any
+
+from kafka.protocol.schemas.fields.codecs import Int32, UnsignedVarInt32
+from kafka.protocol.schemas.fields.codecs.encode_buffer import EncodeBuffer
+
+from node.api.work import Steps
+from node.protocols.connection.output import Buffer
+from node.protocols.kafka.request_check import STEP_ELEMENTS, LongStruct, RequestCheck
+
+_ELEMENT_US = 10
+_PART_BYTES = 1 << 20
+
+
+class RequestDecoder:
+    """Checks and decodes one request body. Its steps raise what `parse_request` catches."""
+
+    def __init__(self, data: memoryview, version: int, *, is_flexible: bool) -> None:
+        self._data = data
+        self._version = version
+        self._is_flexible = is_flexible
+        self._check = RequestCheck(data, is_flexible=is_flexible)
+        self._at = 0
+
+    def steps(self, struct: Any, kind: Any, *, is_nested: bool = False) -> Steps[Any]:
+        """Returns an instance of `kind`, without its tagged fields, which no handler reads."""
+        version, fields = self._version, {}
+        for field in struct.untagged_fields(version):
+            if not field.is_array():
+                fields[field.name] = self._value(field)
+                continue
+            length, self._at = self._check.array_length(field, version, self._at)
+            elements = []
+            for _ in range(length):
+                elements.append((yield from self._element(field)))
+            fields[field.name] = None if length < 0 else elements
+        self._at = self._check.end_of(struct, version, self._at, is_nested=is_nested)
+        return kind(version=version, **fields)
+
+    def _element(self, array: Any) -> Steps[Any]:
+        inner, check, start = array.array_of, self._check, self._at
+        yield _ELEMENT_US
+        if not array.is_struct_array():
+            return self._value(inner, is_element=True)
+        before = check.elements
+        try:
+            self._at = check.struct(inner, self._version, start, is_nested=True)
+        except LongStruct:
+            return (yield from self.steps(inner, inner.data_class, is_nested=True))
+        yield _ELEMENT_US * (check.elements - before)
+        decode = inner.compiled_decode_from(self._version, self._is_flexible, self._is_flexible)
+        return decode(self._data[start : self._at], 0)[0]
+
+    def _value(self, field: Any, *, is_element: bool = False) -> Any:
+        start = self._at
+        self._at = self._check.value(field, self._version, start, is_element=is_element)
+        return field.decode(BytesIO(self._data[start : self._at]), compact=self._is_flexible)
+
+
+class ResponseEncoder:
+    """Encodes one response body as a list of parts."""
+
+    def __init__(self, version: int, *, is_flexible: bool) -> None:
+        self._version = version
+        self._is_flexible = is_flexible
+        self._out = EncodeBuffer()
+        self._parts: list[Buffer] = []
+
+    def steps(self, response: Any) -> Steps[list[Buffer]]:
+        yield from self._struct(response._struct, response)
+        self._end_part()
+        return self._parts
+
+    def _struct(self, struct: Any, item: Any) -> Steps[None]:
+        version, is_flexible, out = self._version, self._is_flexible, self._out
+        for field in struct.untagged_fields(version):
+            value = getattr(item, field.name)
+            if not (field.is_array() and value):
+                field.encode_into(value, out, version, is_flexible, is_flexible)
+                continue
+            if is_flexible:
+                UnsignedVarInt32.encode_into(out, len(value) + 1)
+            else:
+                Int32.encode_into(out, len(value))
+            for element in value:
+                yield from self._element(field, element)
+        if is_flexible:
+            struct.tagged_fields(version).encode_into(item, out, version=version)
+
+    def _element(self, array: Any, element: Any) -> Steps[None]:
+        inner, version, is_flexible = array.array_of, self._version, self._is_flexible
+        count = count_elements(element) if array.is_struct_array() else 0
+        yield _ELEMENT_US * (1 + min(count, STEP_ELEMENTS))
+        if not array.is_struct_array():
+            inner.encode_into(element, self._out, version, is_flexible)
+        elif count > STEP_ELEMENTS:
+            yield from self._struct(inner, element)
+        else:
+            inner.compiled_encode_into(version, is_flexible, is_flexible)(element, self._out)
+        if self._out.pos >= _PART_BYTES:
+            self._end_part()
+
+    def _end_part(self) -> None:
+        self._parts.append(self._out.buf[: self._out.pos])
+        self._out.reset()
+
+
+_ARRAYS: dict[type, list[tuple[str, bool]]] = {}  # names, and whether their elements have arrays
+
+
+def count_elements(item: Any, count: int = 0) -> int:
+    """Adds the elements of a message's arrays to `count`. It stops above STEP_ELEMENTS."""
+    if (arrays := _ARRAYS.get(type(item))) is None:
+        arrays = _ARRAYS[type(item)] = [
+            (name, field.is_struct_array() and any(f.is_array() for f in field.fields.values()))
+            for name, field in item._struct.fields.items()
+            if field.is_array()
+        ]
+    for name, is_nested in arrays:
+        elements = getattr(item, name) or ()
+        count += len(elements)
+        for element in elements if is_nested else ():
+            if count > STEP_ELEMENTS:
+                break
+            count = count_elements(element, count)
+    return count
