@@ -25,6 +25,7 @@ from node.protocols.sqs.exchange import REQUEST_BYTES_MAX, SqsRequest
 from node.protocols.sqs.protocol import parse_request
 from node.records.batches import split_by_partition
 from node.records.ingest import BatchLimits, ingest
+from node.records.steps import completed
 from quorumq.v1.records_pb2 import CODEC_ZSTD, RecordBatch
 from tests.fuzz.protobuf_fields import DELIMITED, encode_field
 
@@ -115,7 +116,9 @@ def _receive(data: bytes) -> None:
 
 def _sqs_cases() -> dict[str, Case]:
     def case(target: str, body: bytes, error: str) -> Case:
-        return partial(parse_request, SqsRequest("POST", "/", "", target, "", body, "")), error
+        return partial(
+            completed, parse_request(SqsRequest("POST", "/", "", target, "", body, ""))
+        ), error
 
     send, size = "AmazonSQS.SendMessage", REQUEST_BYTES_MAX - 100
     return {

@@ -17,6 +17,7 @@ from node.protocols.sqs.messages import SqsMessage, from_record, to_record
 from node.protocols.sqs.protocol import parse_request
 from node.protocols.sqs.sending import parse_message
 from node.protocols.sqs.shapes import REQUESTS, Parameters
+from node.records.steps import completed
 from quorumq.v1.records_pb2 import HEADER_TYPE_DOUBLE, Header, Record
 from tests.fuzz.target import FuzzTarget
 
@@ -47,7 +48,7 @@ def check_query(data: bytes) -> bool:
 def _check(request: SqsRequest) -> bool:
     """Whatever is accepted must be stored faithfully, and every response must be well-formed."""
     try:
-        operation, parameters = parse_request(request)
+        operation, parameters = completed(parse_request(request))
         assert parameters.keys() <= REQUESTS[operation].keys()
         if operation.startswith("SendMessage"):
             for entry in parameters.get("Entries", [parameters]):
@@ -70,7 +71,7 @@ def _check(request: SqsRequest) -> bool:
 def _check_message(message: SqsMessage) -> None:
     message.message_id = bytes(16)
     record = to_record(message, sent_at_ms=1, is_fifo=False)
-    assert from_record(record, "topic", 0, 0).message == message
+    assert completed(from_record(record, "topic", 0, 0)).message == message
     _check_record(record)
 
 
@@ -87,7 +88,7 @@ def check_record(data: bytes) -> bool:
 
 
 def _check_record(record: Record) -> None:
-    stored = from_record(record, "topic", 0, 0)
+    stored = completed(from_record(record, "topic", 0, 0))
     message = stored.message
     assert len(message.message_id) == 16
     attributes = {name: attribute.on_wire() for name, attribute in message.attributes.items()}
@@ -99,7 +100,7 @@ def _check_record(record: Record) -> None:
 
 
 def _check_xml(result: Parameters) -> ElementTree.Element:
-    return ElementTree.fromstring(result_response(_XML_REQUEST, "Any", result).body)
+    return ElementTree.fromstring(completed(result_response(_XML_REQUEST, "Any", result)).body)
 
 
 def _json_seeds() -> list[bytes]:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import orjson
 
+from node.api.work import Steps
 from node.protocols.sqs import query_format
 from node.protocols.sqs.errors import SqsError, error_of
 from node.protocols.sqs.identifiers import new_uuid
@@ -50,20 +51,24 @@ class SqsResponse:
 
     status: int
     headers: dict[str, str]
-    body: bytes
+    body: bytes | bytearray
     operation: str = UNKNOWN_OPERATION
     error_code: str = ""
 
 
-def result_response(request: SqsRequest, operation: str, result: Parameters | None) -> SqsResponse:
+def result_response(
+    request: SqsRequest, operation: str, result: Parameters | None
+) -> Steps[SqsResponse]:
     """Renders a success. `result` is None for an operation that has no output."""
     request_id = new_uuid()
+    body: bytes | bytearray
     if request.is_json:
         content_type, body = _JSON, orjson.dumps(result or {})
     elif request.accepts_json:
         content_type, body = _QUERY_JSON, query_format.render_json(operation, result, request_id)
     else:
-        content_type, body = _XML, query_format.render(operation, result, request_id)
+        content_type = _XML
+        body = yield from query_format.render(operation, result, request_id)
     headers = {"Content-Type": content_type, "x-amzn-RequestId": request_id}
     return SqsResponse(200, headers, body, operation)
 

@@ -6,7 +6,9 @@ from typing import Any
 
 import orjson
 
+from node.api.work import Steps
 from node.protocols.sqs.errors import SqsError, quoted
+from node.protocols.sqs.pacing import pass_over
 from node.protocols.sqs.shapes import REQUESTS, ListShape, MapShape, Parameters, Shape
 
 _TARGET_PREFIX = "AmazonSQS."
@@ -26,27 +28,32 @@ def operation_of(target: str) -> str:
     return operation
 
 
-def parse(operation: str, body: bytes) -> Parameters:
-    document = parse_bounded(body) if body else {}
+def parse(operation: str, body: bytes) -> Steps[Parameters]:
+    document = (yield from parse_bounded(body)) if body else {}
     parameters: Parameters = _checked(document, REQUESTS[operation], "the request")
     return parameters
 
 
-def parse_bounded(body: bytes) -> Any:
+def parse_bounded(body: bytes) -> Steps[Any]:
     """Parses untrusted JSON within a bound on time and memory. Raises SqsError."""
-    if len(body) > _VALUES_MAX and _has_too_many_values(body):
+    if len(body) > _VALUES_MAX and (yield from _has_too_many_values(body)):
         raise _malformed(f"The request has more than {_VALUES_MAX} values.")
+    yield from pass_over(len(body))
     try:
         return orjson.loads(body)
     except orjson.JSONDecodeError as error:
         raise _malformed(f"The request is not valid JSON: {error}.") from None
 
 
-def _has_too_many_values(body: bytes) -> bool:
+def _has_too_many_values(body: bytes) -> Steps[bool]:
     if _separators(body) <= _VALUES_MAX:
         return False
     # Message bodies are often JSON themselves, so only what is outside of strings may count.
-    unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    unescaped = body
+    for escape in (b"\\\\", b'\\"'):
+        yield from pass_over(len(body))
+        unescaped = unescaped.replace(escape, b"")
+    yield from pass_over(len(body))
     if unescaped.count(b'"') > 4 * _VALUES_MAX:
         return True
     return _separators(b"".join(unescaped.split(b'"')[::2])) > _VALUES_MAX

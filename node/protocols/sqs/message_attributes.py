@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import NamedTuple
@@ -158,11 +159,20 @@ class NameFilter:
     def __init__(self, patterns: Sequence[str]) -> None:
         self._names = frozenset(patterns)
         # SQS takes `bar.*` for every name that begins with `bar`, with or without the period.
-        self._prefixes = tuple(
+        prefixes = (
             "" if pattern in ("All", "*") else pattern[:-2]
             for pattern in patterns
             if pattern in ("All", "*") or pattern.endswith(".*")
         )
+        # If no prefix begins with another, only the last one before a name can match it.
+        self._prefixes: list[str] = []
+        for prefix in sorted(prefixes):
+            if not self._has_prefix(prefix):
+                self._prefixes.append(prefix)
 
     def __contains__(self, name: str) -> bool:
-        return name in self._names or name.startswith(self._prefixes)
+        return name in self._names or self._has_prefix(name)
+
+    def _has_prefix(self, name: str) -> bool:
+        place = bisect_right(self._prefixes, name)
+        return place > 0 and name.startswith(self._prefixes[place - 1])

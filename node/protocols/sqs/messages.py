@@ -22,22 +22,26 @@ import struct
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 from urllib.parse import quote_from_bytes
 
 import orjson
 
 from node.api.records import WireProtocol, payload_of, protocol_data
+from node.api.work import Steps
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, invalid_value
 from node.protocols.sqs.identifiers import UUID_BYTES
 from node.protocols.sqs.json_format import parse_bounded
 from node.protocols.sqs.message_attributes import (
+    ATTRIBUTES_MAX,
     Attributes,
     MessageAttribute,
     is_number,
     name_problem,
     parse_attribute,
 )
+from node.protocols.sqs.pacing import STEP_BYTES, pass_over
 from node.protocols.sqs.shapes import Parameters
 from quorumq.v1 import records_pb2 as pb
 
@@ -50,6 +54,9 @@ TOKEN = re.compile(r"[!-~]{1,128}")
 
 _FORMAT = b"\x01"
 _DETAILS_AT = len(_FORMAT) + UUID_BYTES
+_DETAILS_BYTES_MAX = 3 << 20  # Escaping can double the size of a message's attributes.
+_HEADER_US = 10
+_CONTROL_BYTES = bytes(byte for byte in range(32) if NOT_TEXT.match(chr(byte)))
 _BROKER_PREFIX = "quorumq-"
 _LETTER_PREFIX = "quorumq-dead-letter-"
 _HEADER_NAME_BYTES_MAX = 200
@@ -116,30 +123,43 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
     return record
 
 
-def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> StoredMessage:
+def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> Steps[StoredMessage]:
     """Returns the message of any record. What SQS cannot represent is encoded or left out."""
     body = record.value
+    yield from pass_over(len(body))
     text = _text(body)
     is_base64 = text is None
     if text is None:
+        yield from pass_over(len(body))
         body = base64.b64encode(body)
         text = body.decode()
     message = SqsMessage(body, {})
     stored = StoredMessage(message, text, is_base64)
+    if len(record.headers) > ATTRIBUTES_MAX:
+        yield _HEADER_US * len(record.headers)
     for header in record.headers:
         _read_header(header, stored)
     if key := record.key:
-        group = key.decode("latin-1")
-        message.group_id = group if TOKEN.fullmatch(group) else quote_from_bytes(key)
+        message.group_id = yield from _group_id(key)
     payload = payload_of(record, WireProtocol.SQS) or b""
     if payload[:1] == _FORMAT and len(payload) >= _DETAILS_AT:
         message.message_id = payload[1:_DETAILS_AT]
-        if len(payload) > _DETAILS_AT:
-            _read_details(payload[_DETAILS_AT:], message)
+        if _DETAILS_AT < len(payload) <= _DETAILS_BYTES_MAX:
+            yield from _read_details(payload[_DETAILS_AT:], message)
     else:
         message.message_id = _derived_id(record, stored, topic, partition, offset)
         message.deduplication_id = record.dedup_id if TOKEN.fullmatch(record.dedup_id) else ""
     return stored
+
+
+def _group_id(key: bytes) -> Steps[str]:
+    if TOKEN.fullmatch(group := key[:STEP_BYTES].decode("latin-1")):
+        return group
+    parts = []
+    for at in range(0, len(key), STEP_BYTES):
+        parts.append(quote_from_bytes(key[at : at + STEP_BYTES]))
+        yield len(parts[-1]) // 32
+    return "".join(parts)
 
 
 def _header_of(attribute: MessageAttribute) -> tuple[pb.HeaderType, bytes, str]:
@@ -182,10 +202,10 @@ def _attribute_of(header_type: pb.HeaderType, value: bytes) -> MessageAttribute:
     return MessageAttribute("Binary", value)
 
 
-def _read_details(data: bytes, message: SqsMessage) -> None:
+def _read_details(data: bytes, message: SqsMessage) -> Steps[None]:
     """Any producer can write this field, so a member that is not valid is ignored."""
     try:
-        details = parse_bounded(data)
+        details = yield from parse_bounded(data)
     except SqsError:
         return
     if not isinstance(details, dict):
@@ -196,9 +216,9 @@ def _read_details(data: bytes, message: SqsMessage) -> None:
     attributes = message.attributes
     given: dict[str, Any] = details["a"] if isinstance(details.get("a"), dict) else {}
     if isinstance(types := details.get("t"), dict):
-        for name in types.keys() & attributes.keys():
+        for name in filter(attributes.__contains__, islice(types, ATTRIBUTES_MAX)):
             given[name] = attributes[name].on_wire() | {"DataType": types[name]}
-    for name, value in given.items():
+    for name, value in islice(given.items(), 2 * ATTRIBUTES_MAX):
         if isinstance(value, dict) and all(isinstance(one, str) for one in value.values()):
             with suppress(SqsError):
                 if not name_problem(name):
@@ -212,11 +232,13 @@ def _member(details: dict[str, Any], name: str) -> str:
 
 def _text(data: bytes) -> str | None:
     """Returns None if SQS cannot carry the bytes as text."""
+    if len(data.translate(None, _CONTROL_BYTES)) < len(data):  # NOT_TEXT is many times slower.
+        return None
     try:
         text = data.decode()
     except UnicodeDecodeError:
         return None
-    return None if NOT_TEXT.search(text) else text
+    return None if "\ufffe" in text or "\uffff" in text else text
 
 
 def _derived_id(

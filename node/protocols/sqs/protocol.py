@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.api.work import Steps
 from node.protocols.sqs import json_format, query_format
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError
@@ -19,6 +20,7 @@ from node.protocols.sqs.exchange import (
 )
 from node.protocols.sqs.listings import QueueListings
 from node.protocols.sqs.move_tasks import MoveTasks
+from node.protocols.sqs.pacing import pass_over
 from node.protocols.sqs.permissions import QueuePermissions
 from node.protocols.sqs.queue_admin import QueueAdministration
 from node.protocols.sqs.receiving import MessageReceiver
@@ -41,6 +43,7 @@ class SqsProtocol:
     def __init__(
         self, api: BrokerApi, *, account: str, region: str, wall_ms: Callable[[], int]
     ) -> None:
+        self._work = api.work
         resolver = QueueResolver(api, account=account, region=region)
         sender, settler = MessageSender(api, resolver, wall_ms), MessageSettler(api, resolver)
         self._receiver = MessageReceiver(api, resolver)
@@ -84,9 +87,10 @@ class SqsProtocol:
         """Returns the response to any request. Cancel this if the client goes away."""
         operation = UNKNOWN_OPERATION
         try:
-            operation, parameters = parse_request(request)
+            operation, parameters = await self._work.run(parse_request(request))
             call = SqsCall(request, parameters, context)
-            response = result_response(request, operation, await self._run(operation, call))
+            result = await self._run(operation, call)
+            response = await self._work.run(result_response(request, operation, result))
         except SqsError as error:
             return error_response(request, error, operation)
         except Exception as failure:
@@ -108,7 +112,7 @@ class SqsProtocol:
         return await (serve or self._on_queues[operation])(call)
 
 
-def parse_request(request: SqsRequest) -> tuple[str, Parameters]:
+def parse_request(request: SqsRequest) -> Steps[tuple[str, Parameters]]:
     """Returns the operation and its parameters, from either wire format. Raises SqsError."""
     if len(request.body) > REQUEST_BYTES_MAX:
         message = f"The request is longer than {REQUEST_BYTES_MAX} bytes."
@@ -117,8 +121,11 @@ def parse_request(request: SqsRequest) -> tuple[str, Parameters]:
         raise SqsError("MethodNotAllowed", "Use POST, or GET with the Query protocol.")
     if request.is_json:
         operation = json_format.operation_of(request.target)
-        return operation, json_format.parse(operation, request.body)
-    query = request.query.encode(errors="surrogateescape")
-    fields = query_format.fields_of(query, request.body)
-    operation = query_format.operation_of(fields)
-    return operation, query_format.parse(operation, fields)
+        parameters = yield from json_format.parse(operation, request.body)
+    else:
+        query = request.query.encode(errors="surrogateescape")
+        fields = yield from query_format.fields_of(query, request.body)
+        operation = query_format.operation_of(fields)
+        parameters = query_format.parse(operation, fields)
+    yield from pass_over(len(request.body))  # The operation checks and converts its values next.
+    return operation, parameters

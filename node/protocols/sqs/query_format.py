@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Any
 
 import orjson
 
+from node.api.work import Steps
 from node.protocols.sqs.errors import SqsError, invalid, invalid_value, quoted
+from node.protocols.sqs.pacing import STEP_BYTES, pass_over
 from node.protocols.sqs.shapes import REQUESTS, ListShape, MapShape, Parameters, Shape, Structure
 
 _FIELDS_MAX = 2_000  # A batch of ten messages with ten attributes each has about 400.
@@ -37,7 +40,7 @@ _JSON_NAMES = {"Messages": "messages", "QueueUrls": "queueUrls"}
 Fields = dict[str, Any]
 
 
-def fields_of(*forms: bytes) -> Fields:
+def fields_of(*forms: bytes) -> Steps[Fields]:
     """Parses URL-encoded forms. The last value of a repeated name wins."""
     root: Fields = {}
     for form in forms:
@@ -46,9 +49,11 @@ def fields_of(*forms: bytes) -> Fields:
         for field in filter(None, form.split(b"&")):
             name, _, value = field.partition(b"=")
             node = root
-            for part in _unquoted(name).split(".", _NAME_PARTS_MAX):
+            for part in (yield from _unquoted(name)).split(".", _NAME_PARTS_MAX):
                 node = node.setdefault(part if part != _VALUE else "", {})
-            node[_VALUE] = _unquoted(value)
+            node[_VALUE] = yield from _unquoted(value)
+            if len(form) > STEP_BYTES:
+                yield len(field) // 64
     return root
 
 
@@ -66,16 +71,27 @@ def parse(operation: str, fields: Fields) -> Parameters:
     return _structure(fields, REQUESTS[operation])
 
 
-def _unquoted(data: bytes) -> str:
-    data = data.replace(b"+", b" ")
+def _unquoted(data: bytes) -> Steps[str]:
+    parts, at = [], 0
     try:
-        if b"%" in data:
-            # urllib decodes each escape in Python, which blocks the loop for a large message.
-            escaped = data.replace(b"\\", b"\\\\").replace(b"%", b"\\x")
-            data = escaped.decode("unicode_escape").encode("latin-1")
-        return data.decode()
+        while len(data) - at > STEP_BYTES:
+            end = at + STEP_BYTES
+            end = max(data.find(b"%", end - 2, end), 0) or end  # An escape stays whole.
+            parts.append(_unescaped(data[at:end]))
+            at = end
+            yield from pass_over(STEP_BYTES)
+        return b"".join((*parts, _unescaped(data[at:]))).decode()
     except UnicodeError:
         raise _malformed("A parameter is not URL-encoded UTF-8.") from None
+
+
+def _unescaped(data: bytes) -> bytes:
+    data = data.replace(b"+", b" ")
+    if b"%" not in data:
+        return data
+    # urllib decodes each escape in Python, which is many times slower.
+    escaped = data.replace(b"\\", b"\\\\").replace(b"%", b"\\x")
+    return escaped.decode("unicode_escape").encode("latin-1")
 
 
 def _structure(node: Fields, structure: Structure) -> Parameters:
@@ -132,15 +148,20 @@ def _malformed(message: str) -> SqsError:
     return SqsError("MalformedQueryString", message)
 
 
-def render(operation: str, result: Parameters | None, request_id: str) -> bytes:
-    parts = [f"{_DECLARATION}<{operation}Response {_NAMESPACE}>"]
+def render(operation: str, result: Parameters | None, request_id: str) -> Steps[bytearray]:
+    body = bytearray(f"{_DECLARATION}<{operation}Response {_NAMESPACE}>".encode())
     if result:
-        _render(parts, f"{operation}Result", result, operation)
+        paused_at = 0
+        for part in _elements(f"{operation}Result", result, operation):
+            body += part.encode()
+            if len(body) - paused_at > STEP_BYTES:
+                paused_at = len(body)
+                yield from pass_over(STEP_BYTES)
     elif result is not None:
-        parts.append(f"<{operation}Result/>")
-    parts.append(f"<ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>")
-    parts.append(f"</{operation}Response>")
-    return "".join(parts).encode()
+        body += f"<{operation}Result/>".encode()
+    body += f"<ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>".encode()
+    body += f"</{operation}Response>".encode()
+    return body
 
 
 def render_json(operation: str, result: Parameters | None, request_id: str) -> bytes:
@@ -176,23 +197,29 @@ def render_error(error: SqsError, request_id: str) -> bytes:
     ).encode()
 
 
-def _render(parts: list[str], name: str, value: Any, operation: str) -> None:
+def _elements(name: str, value: Any, operation: str) -> Iterator[str]:
     if isinstance(value, list):
         item_name = f"{operation}ResultEntry" if name == "Successful" else _LIST_ITEMS[name]
         for item in value:
-            _render(parts, item_name, item, operation)
+            yield from _elements(item_name, item, operation)
     elif name in _MAP_ENTRIES:
         entry_name, key_name = _MAP_ENTRIES[name]
         for key, item in value.items():
-            _render(parts, entry_name, {key_name: key, "Value": item}, operation)
+            yield from _elements(entry_name, {key_name: key, "Value": item}, operation)
     elif isinstance(value, dict):
-        parts.append(f"<{name}>")
+        yield f"<{name}>"
         for member_name, member in value.items():
-            _render(parts, member_name, member, operation)
-        parts.append(f"</{name}>")
+            yield from _elements(member_name, member, operation)
+        yield f"</{name}>"
+    elif not isinstance(value, str):
+        yield f"<{name}>{str(value).lower()}</{name}>"
+    elif len(value) <= STEP_BYTES:
+        yield f"<{name}>{_escaped(value)}</{name}>"
     else:
-        text = _escaped(value) if isinstance(value, str) else str(value).lower()
-        parts.append(f"<{name}>{text}</{name}>")
+        yield f"<{name}>"
+        for at in range(0, len(value), STEP_BYTES):
+            yield _escaped(value[at : at + STEP_BYTES])
+        yield f"</{name}>"
 
 
 def _escaped(text: str) -> str:

@@ -6,6 +6,7 @@ import asyncio
 
 from node.api.broker import BrokerApi
 from node.api.records import DeliveredRecord, decode_delivery
+from node.api.work import Steps
 from node.protocols.sqs import messages
 from node.protocols.sqs.call import SqsCall, integer
 from node.protocols.sqs.identifiers import uuid_text
@@ -16,6 +17,7 @@ from node.protocols.sqs.message_attributes import (
     md5_of_attributes,
 )
 from node.protocols.sqs.messages import StoredMessage
+from node.protocols.sqs.pacing import pass_over
 from node.protocols.sqs.queue_attributes import VISIBILITY_S_MAX, WAIT_S_MAX
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.shapes import Parameters
@@ -49,10 +51,15 @@ class MessageReceiver:
 
     async def receive_message(self, call: SqsCall) -> Parameters:
         queue = await self._resolver.queue_of(call)
-        parameters = call.parameters
-        response = await self._pull(_pull_request(parameters, queue), call)
+        response = await self._pull(_pull_request(call.parameters, queue), call)
         if not response.deliveries:
             return {}
+        return {"Messages": await self._api.work.run(self._messages(response, queue, call))}
+
+    def _messages(
+        self, response: wire.PullResponse, queue: SqsQueue, call: SqsCall
+    ) -> Steps[list[Parameters]]:
+        parameters = call.parameters
         wanted = NameFilter(parameters.get("MessageAttributeNames", ()))
         system_names = {
             *parameters.get("AttributeNames", ()),
@@ -60,11 +67,12 @@ class MessageReceiver:
         }
         received = []
         for delivery in response.deliveries:
+            yield from pass_over(len(delivery.batch))
             for leased in decode_delivery(delivery):
-                stored = messages.from_record(
+                stored = yield from messages.from_record(
                     leased.record, queue.queue.topic, delivery.partition, leased.offset
                 )
-                message = _message(stored, leased.receipt, wanted)
+                message = yield from _message(stored, leased.receipt, wanted)
                 if system_names:
                     system = self._system_attributes(stored, leased, delivery, queue, call)
                     if "All" not in system_names:
@@ -72,7 +80,7 @@ class MessageReceiver:
                     if system:
                         message["Attributes"] = system
                 received.append(message)
-        return {"Messages": received}
+        return received
 
     async def _pull(self, request: pb.PullRequest, call: SqsCall) -> wire.PullResponse:
         if self._is_draining:
@@ -151,8 +159,9 @@ def _pull_request(parameters: Parameters, queue: SqsQueue) -> pb.PullRequest:
     return request
 
 
-def _message(stored: StoredMessage, receipt: str, wanted: NameFilter) -> Parameters:
+def _message(stored: StoredMessage, receipt: str, wanted: NameFilter) -> Steps[Parameters]:
     message = stored.message
+    yield from pass_over(len(message.body))
     result: Parameters = {
         "MessageId": uuid_text(message.message_id),
         "ReceiptHandle": receipt,
@@ -163,6 +172,10 @@ def _message(stored: StoredMessage, receipt: str, wanted: NameFilter) -> Paramet
     if stored.is_base64:  # The body cannot be understood without this, so no filter removes it.
         attributes[messages.ENCODING_ATTRIBUTE] = messages.BASE64
     if attributes:
+        size = sum(len(one.value) for one in attributes.values())
+        yield from pass_over(size)
         result["MD5OfMessageAttributes"] = md5_of_attributes(attributes)
+        yield from pass_over(size)
         result["MessageAttributes"] = {name: one.on_wire() for name, one in attributes.items()}
+    yield from pass_over(len(message.body))  # The response is rendered next.
     return result

@@ -1,6 +1,7 @@
 """Checks the wire formats of SQS against botocore's model, serializer and parsers."""
 
 import json
+from urllib.parse import quote
 from xml.etree import ElementTree
 
 import botocore.session
@@ -16,6 +17,7 @@ from node.protocols.sqs.exchange import (
     result_response,
 )
 from node.protocols.sqs.protocol import OPERATIONS, parse_request
+from node.records.steps import completed
 from node.rpc.errors import KIND_OF, RequestRefused
 
 MODEL = botocore.session.Session().get_service_model("sqs")
@@ -49,7 +51,10 @@ def test_every_operation_of_the_model_is_served():
 def test_every_parameter_of_the_model_is_parsed(name):
     operation = MODEL.operation_model(name)
     sent = create_serializer("json").serialize_to_request(example(operation.input_shape), operation)
-    assert parse_request(json_request(sent["body"], name)) == (name, json.loads(sent["body"]))
+    assert completed(parse_request(json_request(sent["body"], name))) == (
+        name,
+        json.loads(sent["body"]),
+    )
 
 
 @pytest.mark.parametrize(
@@ -92,19 +97,22 @@ def test_every_parameter_of_the_model_is_parsed(name):
     ],
 )
 def test_a_form_is_parsed_like_its_json(form, expected):
-    assert parse_request(query_request(form.encode()))[1] == expected
-    assert parse_request(query_request(query=form, method="GET"))[1] == expected
+    assert completed(parse_request(query_request(form.encode())))[1] == expected
+    assert completed(parse_request(query_request(query=form, method="GET")))[1] == expected
 
 
 def test_nulls_and_unknown_members_are_dropped():
     body = b'{"MessageBody": "a", "DelaySeconds": "5", "MessageGroupId": null, "New": [{}]}'
-    assert parse_request(json_request(body))[1] == {"MessageBody": "a", "DelaySeconds": 5}
+    assert completed(parse_request(json_request(body)))[1] == {
+        "MessageBody": "a",
+        "DelaySeconds": 5,
+    }
 
 
 def test_a_body_that_is_json_does_not_count_as_values_of_the_request():
     text = json.dumps([{"a": ["\\", '"']}] * 30_000)
     request = json_request(json.dumps({"MessageBody": text, "QueueUrl": "\\"}).encode())
-    assert parse_request(request)[1]["MessageBody"] == text
+    assert completed(parse_request(request))[1]["MessageBody"] == text
 
 
 MALFORMED = {
@@ -143,7 +151,7 @@ MALFORMED = {
 def test_malformed_requests_are_refused(code):
     for request in MALFORMED[code]:
         with pytest.raises(SqsError, match=f"^{code}: "):
-            parse_request(request)
+            completed(parse_request(request))
 
 
 def parsed_error(protocol, response):
@@ -195,7 +203,7 @@ def test_sdks_retry_every_refusal_that_may_pass_and_none_of_the_sender():
     ],
 )
 def test_results_are_rendered_with_the_names_of_the_query_protocol(operation, result, expected):
-    response = result_response(query_request(), operation, result)
+    response = completed(result_response(query_request(), operation, result))
     assert f'2012-11-05/">{expected}<ResponseMetadata>' in response.body.decode()
     request_id = ElementTree.fromstring(response.body).findtext(".//{*}RequestId")
     assert request_id == response.headers["x-amzn-RequestId"]
@@ -205,7 +213,7 @@ def test_a_query_request_that_accepts_json_gets_it():
     request = query_request()
     request.accept = "application/json, text/plain, */*"
     result = {"Messages": [{"Body": "<a>", "Attributes": {"SenderId": "me"}}]}
-    response = result_response(request, "ReceiveMessage", result)
+    response = completed(result_response(request, "ReceiveMessage", result))
     assert response.headers["Content-Type"] == "application/json"
     messages = [{"Body": "<a>", "Attributes": [{"Name": "SenderId", "Value": "me"}]}]
     assert json.loads(response.body) == {
@@ -216,3 +224,14 @@ def test_a_query_request_that_accepts_json_gets_it():
     }
     error = json.loads(error_response(request, SqsError("InvalidAction", "no")).body)["Error"]
     assert error == {"Type": "Sender", "Code": "InvalidAction", "Message": "no"}
+
+
+@pytest.mark.parametrize("shift", range(3))
+def test_a_long_value_is_parsed_and_rendered_in_steps(shift):
+    text = "a" * shift + "é&" * 50_000
+    request = query_request(b"Action=SendMessage&MessageBody=" + quote(text).encode())
+    assert len(list(parse_request(request))) > 5
+    assert completed(parse_request(request)) == ("SendMessage", {"MessageBody": text})
+    assert len(list(result_response(request, "Any", {"Body": text}))) > 1
+    response = completed(result_response(request, "Any", {"Body": text}))
+    assert ElementTree.fromstring(response.body).findtext(".//{*}Body") == text

@@ -11,6 +11,7 @@ from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.identifiers import new_uuid
 from node.protocols.sqs.message_attributes import NameFilter, md5_of_attributes, parse_attributes
 from node.protocols.sqs.messages import SqsMessage, from_record, to_record
+from node.records.steps import completed
 from quorumq.v1 import records_pb2 as pb
 
 
@@ -19,7 +20,7 @@ def text(value, data_type="String"):
 
 
 def read(record):
-    return from_record(record, "default/jobs", 0, 0).message
+    return completed(from_record(record, "default/jobs", 0, 0)).message
 
 
 def test_identifiers_are_version_4_uuids():
