@@ -132,3 +132,21 @@ async def test_kafka_and_native_clients_share_records_and_offsets(kafka, client,
     _, second = receive(kafka.reader(name), 2)
     assert (second.offset(), second.key(), second.value()) == (stored.offset, None, b"native")
     assert second.headers() == [("text", "ü".encode()), ("number", b"7")]
+
+
+def test_a_consumer_passes_aborted_records_without_errors_or_lag(kafka, name) -> None:
+    kafka.create(name)
+    producer, reader = kafka.producer(transactional_id=name), kafka.reader(name)
+    producer.init_transactions(PATIENCE_S)
+
+    def position() -> int:
+        assert reader.poll(0.05) is None
+        return reader.position([TopicPartition(name, 0)])[0].offset
+
+    # librdkafka doubles its fetch size at each response that it cannot use, and then fails.
+    for end in range(1, 13):
+        producer.begin_transaction()
+        producer.produce(name, b"aborted")
+        producer.flush(PATIENCE_S)
+        producer.abort_transaction(PATIENCE_S)
+        until(position, end.__eq__)
