@@ -43,6 +43,7 @@ from cluster.interfaces import (
     Engine,
     Envelope,
     LogStore,
+    LostDurableData,
     Machine,
     Peer,
     PeerError,
@@ -60,6 +61,7 @@ from cluster.raft.state import RaftOptions, RandomSource
 from cluster.reach import watch_reach
 from cluster.recovery import Recovery, RecoveryRefused
 from cluster.registration import NotAMember, Registration
+from cluster.resumption import ControllerReplaced, Resumption
 from cluster.tasks import TaskGroup
 from cluster.v1 import calls_pb2 as pb
 
@@ -74,6 +76,7 @@ __all__ = [
     "ClusterTime",
     "Codec",
     "ControllerAccess",
+    "ControllerReplaced",
     "ControllerUnavailable",
     "Group",
     "HostOptions",
@@ -201,6 +204,14 @@ class Cluster:
         self._initial_peers = InitialPeers(
             me=me, peers=bootstrap.initial_peers, calls=self.calls, controller=self.controller
         )
+        self._resumption = Resumption(
+            me,
+            host,
+            self.controller,
+            self.recovery,
+            has_peers=len(bootstrap.initial_peers) > 1,
+            restart_with=self._restart_with_controller_replica,
+        )
         self._claims = Claims(
             me, host, self.controller, self._founding, self._write_membership, platform.failed
         )
@@ -257,6 +268,12 @@ class Cluster:
         self._tasks.start(self.driver.run(), name="driver")
         self._tasks.start(self.reconciler.run(), name="reconciler")
         self._tasks.start(self._balance.run(), name="leader-balance")
+        if self.host.salvage_marks.below:
+            self._tasks.start(self._resumption.run(), name="resumption")
+
+    async def await_stranded(self) -> None:
+        """Returns when this empty node cannot expect to join its cluster; see Founding."""
+        await self._founding.is_stranded.wait()
 
     def start_draining(self) -> None:
         """Tells the other nodes to give this one no more leaderships, because it is stopping."""
@@ -277,6 +294,19 @@ class Cluster:
     async def _store_membership(self, membership: Membership) -> None:
         self._write_membership(membership)
         await self.platform.engine.sync()
+
+    def _restart_with_controller_replica(self, replica_id: int) -> None:
+        """Deletes the controller's replica, and stops the node so that it starts with a new one."""
+        assert self._founding.membership is not None
+        membership = Membership(self._founding.membership.cluster_id, replica_id)
+        group, batch = self.host.groups[CONTROLLER_GROUP_ID], self.platform.engine.new_batch()
+        replaced = ControllerReplaced("its salvaged replica of the catalog has been replaced")
+        group.stop(replaced)
+        group.drop(batch)
+        self.host.salvage_marks.trust(batch, replica_id, from_term=0)
+        batch.put(MEMBERSHIP_KEY, membership.encode())
+        self.platform.engine.write(batch)
+        self.platform.failed(replaced)
 
     def task_failed(self, name: str, error: BaseException) -> None:
         """Stops the node. It is the failure handler for task groups that the node depends on."""
@@ -301,9 +331,24 @@ class Cluster:
         learns of no new groups or members, even though the controller has a leader."""
         return self.host.groups[CONTROLLER_GROUP_ID].failure is None
 
+    @property
+    def is_salvaged(self) -> bool:
+        """Whether the catalog comes from a damaged disk, and receives no updates yet."""
+        controller = self.host.groups.get(CONTROLLER_GROUP_ID)
+        return controller is not None and controller.is_salvaged
+
     def _catalog_changed(self, changes: Changes) -> None:
         self._directory.follow(changes)
         self.driver.follow(changes)
+        member, membership = self.catalog.member(self.node_id), self._founding.membership
+        if (
+            member is not None
+            and membership is not None
+            and member.controller_replica_id == membership.controller_replica_id
+            and member.incarnation != self.me.incarnation
+        ):
+            # The node would otherwise delete all its replicas, as those of another incarnation.
+            self.platform.failed(LostDurableData("the node's identity does not match its data"))
 
     # --- leaders ---------------------------------------------------------------------------------
 

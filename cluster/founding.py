@@ -45,6 +45,7 @@ _CALL_TIMEOUT_S = 2.0
 _REGISTER_TIMEOUT_S = 10.0
 _PAUSE_S = 0.2
 _WARN_EVERY_ROUNDS = 25
+_STRANDED_AFTER_S = 3.0  # without an answer from a controller
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +150,10 @@ class Founding:
         self._new_cluster_id = new_cluster_id
         self._claimants: dict[str, None] = {}  # the endpoints of members that are not in `peers`
         self.membership = membership
+        # This is set when joining has no prospect: there is no controller, or the cluster would
+        # lose a group with the data that this node had before.
+        self.is_stranded = asyncio.Event()
+        self._answered_at = asyncio.get_running_loop().time()
         calls.serve(GREET, self._serve_greet)
 
     def add_claimant(self, endpoint: str) -> None:
@@ -187,6 +192,10 @@ class Founding:
                 await self._store_membership(found)
                 self.membership = found
                 break
+            silent_s = asyncio.get_running_loop().time() - self._answered_at
+            is_alone = len(self._peers) == 1 and not self._claimants and rounds >= self._rounds_min
+            if is_alone or silent_s >= _STRANDED_AFTER_S:
+                self.is_stranded.set()
             rounds += 1
             await asyncio.sleep(_PAUSE_S)
         return self.membership
@@ -263,7 +272,10 @@ class Founding:
         reply = await self._calls.ask(
             0, REGISTER, command, timeout_s=_REGISTER_TIMEOUT_S, endpoint=endpoint
         )
+        self._answered_at = asyncio.get_running_loop().time()
         if isinstance(reply, c.CatalogRefused):
+            if reply.reason == c.CatalogReason.MEMBER_NEEDED:
+                self.is_stranded.set()
             if reply.reason == c.CatalogReason.MACHINE_VERSION:
                 raise UnknownMachineVersion(reply.message)
             raise PeerError(reply.reason, reply.message)

@@ -175,6 +175,11 @@ class Group:
         return self.core.term if self.core.role is Role.LEADER else 0
 
     @property
+    def is_salvaged(self) -> bool:
+        """Whether this replica stays out of its group; see salvaged.py."""
+        return self.core.is_salvaged
+
+    @property
     def is_quiesced(self) -> bool:
         """Whether the group is idle and has stopped its timers."""
         return self.core.quiesced

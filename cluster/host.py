@@ -50,6 +50,7 @@ from cluster.raft.configuration import Configuration
 from cluster.raft.messages import AppendEntries, Heartbeat, PreVote
 from cluster.raft.state import RaftOptions, RandomSource
 from cluster.running_clock import RunningClock
+from cluster.salvaged import SalvageMarks
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
 from cluster.turn import GROUP_BYTES, Outbox, TurnBatch
@@ -92,6 +93,7 @@ class Host:
         self.time = ClusterTime(clock, grace_ms=options.clock_jump_grace_ms)
         self.options = options
         self.groups: dict[int, Group] = {}
+        self.salvage_marks = SalvageMarks(engine)
         self.peers = Peers(node_id, clock, silence_ticks=options.peer_silence_ticks)
         self._random = random
         self._failed = failed
@@ -201,6 +203,7 @@ class Host:
             wanted=self._want,
         )
         group.core.set_avoids_leadership(self._outbox.avoids_leadership)
+        group.core.is_salvaged = self.salvage_marks.covers(replica_id, group.core.log.last_term)
         self.groups[group_id] = group
         self.peers.set_replica(group_id, replica_id, self.node_id)
         self._want(group)
@@ -208,6 +211,7 @@ class Host:
         sender_node, early = self._early_pre_votes.pop(group_id, (0, None))
         if (
             early is not None
+            and not group.is_salvaged
             and early.to == replica_id
             and self.peers.replica_is_on(group_id, early.sender, sender_node)
         ):
@@ -367,7 +371,7 @@ class Host:
             self._commit_notifier.applied(group)
         self.peers.observe(
             group.group_id,
-            term=core.term,
+            term=0 if core.is_salvaged else core.term,
             node_id=self.peers.node_of(core.leader_id),
             leads_here=is_leader and not core.transferee,
         )
@@ -487,8 +491,9 @@ class Host:
                 if type(message) is PreVote:
                     self._keep_early_pre_vote(group_id, peer.node_id, message)
                 continue
-            if group.failure is not None or message.to != group.core.replica_id:
-                continue  # addressed to a former or future replica
+            core = group.core
+            if group.failure is not None or message.to != core.replica_id or core.is_salvaged:
+                continue  # addressed to a former or future replica, or to one that must not answer
             if not self.peers.replica_is_on(group_id, message.sender, peer.node_id):
                 logger.error(
                     "node %d sent a message of replica %d, which it does not have",

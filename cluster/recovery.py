@@ -8,6 +8,8 @@ which has every entry that any of them knows to be committed. All members must t
 so a silent node has to come back or be removed from the cluster. Removal also prevents it from
 continuing the group separately with other lost replicas. The controller group is the exception: no
 node can be removed without it, so the operator names the lost nodes instead.
+
+Salvaged replicas (salvaged.py) do not count towards a majority, but compete as copies.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.group import Group
 from cluster.host import Host
 from cluster.interfaces import PeerError
+from cluster.raft.candidate import recovery_term
 from cluster.raft.errors import RaftRefused
 from cluster.v1 import calls_pb2 as pb
 
@@ -60,23 +63,31 @@ class Recovery:
                 f"node {self._catalog.machine_of(leader[0])} leads it, so nothing is lost"
             )
         ends = await self._log_ends(row, lost_nodes)
-        stored = {node_id: end for node_id, end in ends.items() if end[1]}
+        stored = {node_id: end for node_id, end in ends.items() if end.index or end.is_salvaged}
         if not stored:
             raise RecoveryRefused("no replica of it is left: delete the topic and create it anew")
-        voters = sum(row.node_of(replica_id) in stored for replica_id in row.observed.voters)
+        trusted = {node_id: end for node_id, end in stored.items() if not end.is_salvaged}
+        voters = sum(
+            (end := trusted.get(row.node_of(voter))) is not None and end.replica_id in (0, voter)
+            for voter in row.observed.voters
+        )
         if 2 * voters > len(row.observed.voters):
             raise RecoveryRefused("a majority of its replicas is there: they will elect a leader")
+        if trusted:  # They keep their logs, which a rebuilt replica could not continue.
+            stored = {node_id: end for node_id, end in stored.items() if not end.is_rebuilt}
         # Any worker may be the one that has the controller's longest log. It then votes until the
         # desired voters have caught up.
-        return max(stored, key=lambda node_id: (stored[node_id], -node_id))
+        return max(stored, key=lambda node_id: (_completeness(stored[node_id]), -node_id))
 
     async def _log_ends(
         self, row: CatalogGroup, lost_nodes: Collection[int]
-    ) -> dict[int, tuple[int, int]]:
-        """Returns the (term, index) of the last entry of each surviving replica, by node id."""
+    ) -> dict[int, pb.LogEnd]:
+        """Returns the end of each surviving replica's log, by node id."""
         is_controller = row.group_id == CONTROLLER_GROUP_ID
         request = pb.RecoveryRequest(group_id=row.group_id)
-        ends: dict[int, tuple[int, int]] = {}
+        ends: dict[int, pb.LogEnd] = {}
+        if is_controller and self._host.groups[CONTROLLER_GROUP_ID].is_salvaged:
+            self._require_known_peers()
         for replica in row.replicas:
             node_id = replica.node_id
             member = self._catalog.member(node_id)
@@ -92,8 +103,17 @@ class Recovery:
                     f"{member.label} may have more records, and does not tell ({error}): bring it"
                     f" back; or {lost} if it never comes back"
                 ) from error
-            ends[node_id] = end.term, end.index
+            ends[node_id] = end
         return ends
+
+    def _require_known_peers(self) -> None:
+        """A salvaged catalog may have forgotten members, whose replicas would be passed over."""
+        for node_id in filter(self._host.node_alive, self._host.peers.nodes):
+            if self._catalog.member(node_id) is None:
+                raise RecoveryRefused(
+                    f"the salvaged catalog of node {self._host.node_id} lacks node {node_id}: send"
+                    " the command to another node"
+                )
 
     async def go_on(self, group_id: int, node_id: int) -> None:
         """Makes the node's replica the group's only member. Raises RecoveryRefused."""
@@ -119,10 +139,18 @@ class Recovery:
         group = self._group(request)
         _discard_staged_catch_up(group)  # it may end up following another survivor
         log = group.core.log
-        return pb.LogEnd(term=log.last_term, index=log.last_index)
+        end = pb.LogEnd(term=log.last_term, index=log.last_index, replica_id=group.replica_id)
+        if group.is_salvaged:
+            row = self._host.salvage_marks.row(group.replica_id)
+            end.is_salvaged, end.is_rebuilt, end.lost_entries = True, *row[1:]
+        return end
 
     async def _go_on(self, request: pb.RecoveryRequest) -> Empty:
         group = self._group(request)
+        if group.is_salvaged:
+            batch, term = group.engine.new_batch(), recovery_term(group.core)
+            self._host.salvage_marks.trust(batch, group.replica_id, from_term=term)
+            group.engine.write(batch)
         try:
             group.go_on_alone()
         except RaftRefused as error:
@@ -143,6 +171,10 @@ class Recovery:
             why = "is not open" if group is None else f"stopped: {group.failure}"
             raise PeerError("NOT_FOUND", f"its replica {why}")
         return group
+
+
+def _completeness(end: pb.LogEnd) -> tuple[int, int, bool]:
+    return end.term, end.index - end.lost_entries, not end.is_salvaged
 
 
 def _discard_staged_catch_up(group: Group) -> None:

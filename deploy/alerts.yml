@@ -83,6 +83,11 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} refuses records: its disk has too little room."
+      - alert: QuorumqDataSetAside
+        expr: quorumq_set_aside_bytes > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has set damaged data aside: see `quorumq cluster health`."
       - alert: QuorumqDiskFilling
         expr: predict_linear(quorumq_disk_free_bytes[6h], 24 * 3600) < 0
         for: 1h

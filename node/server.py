@@ -7,14 +7,17 @@ data folder -> engine -> Broker -> Services -> metrics and health -> peer server
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import logging
 import random
 import secrets
 import signal
 import time
+from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any, Protocol
 
 import grpc
@@ -23,6 +26,7 @@ from prometheus_client.core import Metric
 from cluster import worker_names
 from cluster.api import (
     Bootstrap,
+    ControllerReplaced,
     HostOptions,
     MistakenFounding,
     NotAMember,
@@ -72,7 +76,9 @@ from node.protocols.grpc.sockets import DirectSockets, RelayedSockets
 from node.replica import collector
 from node.rpc.errors import status_of
 from node.rpc.peer_channel import PeerChannel, PeerServices
+from node.salvage import directory as salvage
 from node.services import ServiceOptions, Services
+from node.storage import set_aside
 from node.storage.checkpoints import CorruptCheckpoint
 from node.storage.disk_watch import DiskWatch
 from node.storage.engine import EngineSettings
@@ -138,6 +144,7 @@ class Node:
         self.random = random.Random(secrets.randbits(64))
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.folder: DataFolder | None = None
+        self._unreplaced: Path | None = None  # where the node's data was set aside
         self.broker: Broker | None = None
         self._spill: SpillFolder | None = None
         self.services: Services | None = None
@@ -179,6 +186,7 @@ class Node:
                 "durable data was lost, this node rejoins as a new incarnation: %s",
                 folder.lost_durable_data,
             )
+        self._unreplaced = set_aside.unreplaced(folder.path)
         identity = Identity(
             node_id=config.node_id,
             incarnation=folder.incarnation,
@@ -220,7 +228,7 @@ class Node:
         if not self._is_worker:  # A supervisor accepts the connections of its workers.
             await _listen_to_peers(peer_server, config.peer_listen)
         try:
-            await broker.start()
+            await self._find_cluster(broker)
         except (StorageError, OSError, UnknownMachineVersion, NotAMember) as error:
             self._failed(error)
             return
@@ -231,6 +239,26 @@ class Node:
         self._report_health(broker)
         logger.info("this node serves clients at %s", config.listen)
 
+    async def _find_cluster(self, broker: Broker) -> None:
+        """Starts the broker. If it cannot rejoin without the data that it has set aside, the node
+        fails with that data salvaged."""
+
+        async def salvage_if_stranded(aside: Path) -> None:
+            await broker.cluster.await_stranded()
+            logger.warning("this node cannot rejoin its cluster empty, and salvages %s", aside)
+            try:
+                self._failed(await salvage.prepare(aside, self.config.node_id))
+            except startup.StartupError as error:
+                logger.critical("%s", error)
+
+        async with TaskGroup("bootstrap") as tasks:
+            if self._unreplaced is not None:
+                tasks.start(salvage_if_stranded(self._unreplaced), name="salvage")
+            try:
+                await broker.start()
+            finally:
+                tasks.cancel()
+
     def _disk_watch(self, folder: DataFolder, broker: Broker) -> DiskWatch:
         config = self.config
         return DiskWatch(
@@ -240,6 +268,7 @@ class Node:
             hand_over=lambda: broker.hand_over_leaderships(within_s=config.grace_ms / 1000),
             set_avoids_leadership=broker.cluster.set_avoids_leadership,
             set_disk_full=broker.cluster.set_disk_full,
+            set_aside=set_aside.SetAsideData(folder.path),
         )
 
     def _report_health(self, broker: Broker) -> None:
@@ -276,7 +305,7 @@ class Node:
         bootstrap = Bootstrap(
             me=_announcement(config, folder.incarnation, is_retiring=self._is_retiring),
             initial_peers=dict(config.peers),
-            may_found=folder.former_cluster_id is None and not config.worker,
+            may_found=not (folder.former_cluster_id or self._unreplaced or config.worker),
             new_cluster_id=lambda: secrets.token_hex(16),
             bind_cluster=bind_cluster,
         )
@@ -346,6 +375,7 @@ class Node:
             inflight_bytes=lambda: services.inflight_bytes,
             held_requests=lambda: services.held_requests,
             tls=self._tls,
+            set_aside_bytes=lambda: sum(one.size_bytes for one in watch.set_aside),
         )
         if self._is_worker or not self.config.metrics_listen:
             return
@@ -444,7 +474,7 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
 
     A second signal ends the process at once; for a worker, the supervisor does that. A node that
     finds its data corrupt quarantines it and restarts as a new incarnation, so that it never votes
-    with less than it acknowledged.
+    with less than it acknowledged. It restarts again if it has to salvage that data.
     """
     loop = asyncio.get_running_loop()
     signalled = asyncio.Event()
@@ -465,21 +495,32 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
         attach(node)
         error = await _run_until(node, signalled)
         attach(None)
-        rejoins = None
-        if isinstance(error, MistakenFounding) and error.is_unused:
-            rejoins = error.claimed_by
-        elif not isinstance(error, _DATA_LOST):
+        if (change := _change_before_restart(node, error)) is None:
             break
-        reason, error = str(error), None
-        del node  # with the engine's files, which whoever still reads them keeps locked
+        del node, error  # with the engine's files, which whoever still reads them keeps locked
         gc.unfreeze()
         gc.collect()
-        folder = _open_folder(config, supervision)
-        folder.set_aside(reason, rejoins=rejoins)
-        folder.close()
+        with contextlib.closing(_open_folder(config, supervision)) as folder:
+            change(folder)
     if error is None:
         return startup.EXIT_OK
     raise stopped_by(error, config)
+
+
+def _change_before_restart(
+    node: Node, error: BaseException | None
+) -> Callable[[DataFolder], None] | None:
+    """Returns what to do to the data folder, or None if the node must not restart."""
+    reason = str(error)
+    if isinstance(error, MistakenFounding) and error.is_unused:
+        return partial(DataFolder.set_aside, reason=reason, rejoins=error.claimed_by)
+    # The cluster may have accepted the empty node just when it turned to its salvaged data.
+    was_replaced = isinstance(error, NotAMember) and node.broker and node.broker.cluster.is_salvaged
+    if isinstance(error, _DATA_LOST) or was_replaced:
+        return partial(DataFolder.set_aside, reason=reason)
+    if isinstance(error, salvage.Prepared):
+        return error.install
+    return (lambda _: None) if isinstance(error, ControllerReplaced) else None
 
 
 def stopped_by(error: BaseException, config: NodeConfig) -> startup.StartupError:

@@ -12,10 +12,11 @@ from collections.abc import Awaitable, Callable
 
 from google.protobuf.empty_pb2 import Empty
 
+from cluster import features
 from cluster.calls import peer_method
 from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
-from cluster.controller.losses import lost_with, names_of
+from cluster.controller.losses import is_lost, lost_with, names_of
 from cluster.controller.machine import CatalogMachine
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member
 from cluster.controller.tables import Changes
@@ -104,6 +105,13 @@ class ControllerAccess:
                 last_error = f"{last_error}; the time ran out"
         raise ControllerUnavailable(f"the controller did not answer: {last_error}")
 
+    async def ask_leader(self, command: c.CatalogCommand) -> c.CatalogReply:
+        """Sends a command once, and does not wait for the local catalog. Raises PeerError."""
+        timeout_s = _ATTEMPT_MS_MAX / 1000
+        return await self._host.calls.ask(
+            self.leader_node, self._propose_method, command, timeout_s=timeout_s
+        )
+
     async def _send_to_leader(
         self, node_id: int, command: c.CatalogCommand, timeout_s: float
     ) -> c.CatalogReply:
@@ -131,6 +139,9 @@ class ControllerAccess:
             refused = self._refuse_duplicate_id(command.member)
             if refused is not None:
                 return refused
+        version = self.catalog.counters.machine_version
+        if isinstance(command, c.ReplaceReplica) and version < features.SALVAGED_REPLICAS:
+            raise PeerError("BUSY", f"it needs machine version {features.SALVAGED_REPLICAS}")
         reply = await group.propose(self._machine.codec.encode_command(command, self._stamp()))
         assert isinstance(reply, c.CatalogReply), f"{reply!r} is not a reply of the catalog"
         return reply
@@ -149,38 +160,42 @@ class ControllerAccess:
             return None
         if self.catalog.is_gone(announced.node_id, announced.incarnation):
             return None  # the catalog will reject it as gone
-        why = self._replacement_blocker(member, announced)
+        why, is_needed = self._replacement_blocker(member, announced)
         if not why:
             return None
         return c.CatalogRefused(
             version=self.catalog.version,
-            reason=c.CatalogReason.ALREADY_EXISTS,
+            reason=c.CatalogReason.MEMBER_NEEDED if is_needed else c.CatalogReason.ALREADY_EXISTS,
             message=f"{member.label} is a member already, at {member.peer_endpoint}, and has"
             f" data; this node has the same node_id and is empty. {why}. If this is another"
             " machine, give it another node_id; if its disk is not mounted, stop it and mount that",
         )
 
-    def _replacement_blocker(self, member: Member, announced: c.Announcement) -> str:
-        """Returns why an empty node may not replace the member yet, or "" if it may."""
+    def _replacement_blocker(self, member: Member, announced: c.Announcement) -> tuple[str, bool]:
+        """Returns why an empty node may not replace the member yet, or "" if it may, and whether
+        the reason is that a group needs the member's data."""
         host, catalog, node_id = self._host, self.catalog, member.node_id
         silent_ms = host.peers.silent_ticks(node_id) * host.options.tick_ms
+        gone = frozenset((node_id,))
+        small = (row for row in catalog.groups_on(node_id) if len(row.observed.voters) < 3)
+        is_needed = any(is_lost(catalog, row, without=gone) for row in small)
         if silent_ms < host.options.dead_after_ms:
             return (
                 "It takes the member's place when that was silent for"
                 f" {host.options.dead_after_ms / 1000:g} s, now it is {silent_ms / 1000:.0f} s"
-            )
+            ), is_needed
         alive = frozenset(m.node_id for m in catalog.members() if host.node_alive(m.node_id))
         is_elsewhere = announced.peer_endpoint != member.peer_endpoint
         if is_elsewhere and any(worker.node_id in alive for worker in catalog.workers_of(node_id)):
-            return "Other workers of the member are still running"
+            return "Other workers of the member are still running", is_needed
         lost = lost_with(catalog, node_id, alive, is_led=lambda g: host.peers.leader_node(g) > 0)
         if not lost:
-            return ""
+            return "", False
         return (
             f"It cannot take the member's place: no majority would be left of"
             f" {names_of(catalog, lost)}. Start the nodes that are down; or give up what only the"
             f" member has, with `quorumq cluster remove-node {node_id} --force`"
-        )
+        ), True
 
     def _stamp(self) -> c.CatalogStamp:
         """Returns the times for a command. The wall time is the cluster's, not this node's."""

@@ -23,6 +23,7 @@ from cluster.controller.commands import (
     DesiredReplicas,
     Done,
     NoteRecovery,
+    ReplaceReplica,
     ReportConfiguration,
     SetDesiredReplicas,
 )
@@ -231,22 +232,42 @@ def replace_gone_replicas(tables: Tables, node_id: int, incarnation: str) -> dic
             and replica.replica_id in desired
         ]
         assert len(gone) <= 1, f"group {group.group_id} wants two replicas on node {node_id}"
-        if not gone:
-            continue
-        old = gone[0].replica_id
-        new = tables.take_number("next_replica_id")
-        replaced[old] = new
-        successor = Replica(replica_id=new, node_id=node_id, incarnation=incarnation)
-        tables.put(
-            replace(
-                group,
-                generation=group.generation + 1,
-                desired=tuple(new if r == old else r for r in group.desired),
-                desired_learners=tuple(new if r == old else r for r in group.desired_learners),
-                replicas=(*group.replicas, successor),
-            )
-        )
+        if gone:
+            old = gone[0].replica_id
+            replaced[old] = _put_successor(tables, group, old, node_id, incarnation)
     return replaced
+
+
+def replace_replica(tables: Tables, command: ReplaceReplica) -> CatalogReply:
+    group = tables.group(command.group_id)
+    if group is None or command.replica_id not in (*group.desired, *group.desired_learners):
+        return Done()
+    old = group.replica(command.replica_id)
+    member = None if old is None else tables.member(old.node_id)
+    if old is None or member is None or member.incarnation != old.incarnation:
+        return _refused(CatalogReason.STALE, f"replica {command.replica_id} is on a former node")
+    new = _put_successor(tables, group, old.replica_id, old.node_id, old.incarnation)
+    if group.group_id == CONTROLLER_GROUP_ID:
+        tables.put(replace(member, controller_replica_id=new))
+    return Done()
+
+
+def _put_successor(
+    tables: Tables, group: CatalogGroup, old: int, node_id: int, incarnation: str
+) -> int:
+    """Puts a new replica in the position of a desired one, and returns its id."""
+    new = tables.take_number("next_replica_id")
+    successor = Replica(replica_id=new, node_id=node_id, incarnation=incarnation)
+    tables.put(
+        replace(
+            group,
+            generation=group.generation + 1,
+            desired=tuple(new if r == old else r for r in group.desired),
+            desired_learners=tuple(new if r == old else r for r in group.desired_learners),
+            replicas=(*group.replicas, successor),
+        )
+    )
+    return new
 
 
 def drop_unneeded(tables: Tables, group: CatalogGroup) -> None:

@@ -36,6 +36,7 @@ class Catalog(Tables):
         c.SetDesiredReplicas: apply_groups.set_desired_replicas,
         c.ReportConfiguration: apply_groups.report_configuration,
         c.NoteRecovery: apply_groups.note_recovery,
+        c.ReplaceReplica: apply_groups.replace_replica,
         c.StartOperation: apply_operations.start_operation,
         c.UpdateOperation: apply_operations.update_operation,
         c.FinishOperation: apply_operations.finish_operation,

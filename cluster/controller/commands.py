@@ -17,7 +17,7 @@ from cluster.controller.model import MemberState, OperationKind, OperationState
 class CatalogReason(StrEnum):
     """The reason for rejecting a command.
 
-    Those up to OPERATION_NOT_FOUND appear in public errors. The last five are handled by the
+    Those up to OPERATION_NOT_FOUND appear in public errors. The others are handled by the
     requesting node. Commands that extend the catalog define further reasons.
     """
 
@@ -32,6 +32,7 @@ class CatalogReason(StrEnum):
     GROUP_NOT_FOUND = "GROUP_NOT_FOUND"  # the group has been deleted
     NOT_FOUNDED = "NOT_FOUNDED"  # the catalog is empty
     MEMBER_GONE = "MEMBER_GONE"  # this incarnation was removed or replaced
+    MEMBER_NEEDED = "MEMBER_NEEDED"  # an empty node cannot replace one whose data a group needs
     MACHINE_VERSION = "MACHINE_VERSION"  # the node does not support the active version
     STALE = "STALE"  # based on outdated state: read again and retry
 
@@ -139,6 +140,14 @@ class NoteRecovery(CatalogCommand):
     """Records that a group is about to be recovered without its majority, and may lose records."""
 
     group_id: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplaceReplica(CatalogCommand):
+    """Replaces a salvaged replica with a new, empty one on the same node. It is idempotent."""
+
+    group_id: int
+    replica_id: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

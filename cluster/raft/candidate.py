@@ -24,6 +24,8 @@ from cluster.raft.messages import (
 )
 from cluster.raft.state import RaftState, Role
 
+_FORGOTTEN_TERMS_MAX = 10_000
+
 
 def campaign(state: RaftState, *, leadership_transfer: bool = False) -> None:
     """Starts an election. A leadership transfer skips the pre-vote, since the leader requested
@@ -52,6 +54,11 @@ def ask(state: RaftState, voters: Iterable[int]) -> None:
             )
 
 
+def recovery_term(state: RaftState) -> int:
+    """Returns the term of a forced recovery, above any that a salvaged replica has forgotten."""
+    return state.term + (_FORGOTTEN_TERMS_MAX if state.is_salvaged else 1)
+
+
 def go_on_alone(state: RaftState) -> None:
     """Makes this replica the only voter, keeping its log as it is.
 
@@ -59,7 +66,8 @@ def go_on_alone(state: RaftState) -> None:
     election follows.
     """
     state.install = None
-    state.become_follower(term=state.term + 1, leader_id=0)
+    state.become_follower(term=recovery_term(state), leader_id=0)
+    state.is_salvaged = False
     state.voted_for = state.replica_id
     entry = Entry.create(
         index=state.log.last_index + 1,

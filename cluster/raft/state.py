@@ -139,6 +139,7 @@ class RaftState:
         self.election_timeout = 0
         self.quiesced = False
         self.avoids_leadership = False  # if set, it campaigns after all other voters
+        self.is_salvaged = False  # It may have forgotten entries and votes, so it never campaigns.
         # A learner that a candidate with an older log counts as a voter.
         self.is_needed_as_voter = False
         self.votes: dict[int, bool] = {}
@@ -169,7 +170,7 @@ class RaftState:
         - A learner that is a voter in the log of another replica, if that log is older than its
           own.
         """
-        if self.install is not None:
+        if self.install is not None or self.is_salvaged:
             return False
         if self.is_needed_as_voter:
             return True

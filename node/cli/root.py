@@ -24,6 +24,7 @@ COMMANDS = {
     "dev": ("node.cli.dev", "Run a local development cluster."),
     "tls": ("node.cli.tls", "Create a CA and issue certificates."),
     "migrate": ("node.cli.migrate", "Convert a data folder written before the first release."),
+    "salvage": ("node.cli.salvage", "Rebuild a damaged data directory from what is readable."),
     "topic": ("node.cli.topics", "Create, list, describe, alter and delete topics."),
     "produce": ("node.cli.produce", "Produce the lines of a file or of standard input."),
     "read": ("node.cli.read", "Read records from a topic."),
@@ -56,7 +57,7 @@ COMMANDS = {
     "completion": ("node.cli.completion", "Print a shell completion script."),
 }
 # These commands connect to no cluster, so they would silently ignore the global options.
-_LOCAL_COMMANDS = ("serve", "dev", "tls", "migrate", "completion")
+_LOCAL_COMMANDS = ("serve", "dev", "tls", "migrate", "salvage", "completion")
 
 
 class LazyCommands(CommandGroup):

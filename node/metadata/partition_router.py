@@ -31,7 +31,7 @@ from cluster.api import (
     peer_method,
 )
 from cluster.controller import commands as c
-from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from cluster.interfaces import CorruptEntry, CorruptRow, LostDurableData, StorageError
 from node.metadata.catalog import TopicCatalog
 from node.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.metadata.workers import worker_of
@@ -41,6 +41,7 @@ from node.replica.local import LocalReplica, LocalReplicas
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, not_enabled, of_reply, refused_of
 from node.rpc.fan_out import ask_all
+from node.storage.iteration import is_table_damage
 from node.v1 import forward_pb2 as wire
 from quorumq.channel import Kind, M, Method, N, Q, R, method
 from quorumq.v1 import errors_pb2 as pb
@@ -511,6 +512,8 @@ class PartitionRouter:
 
     async def repair(self, local: LocalReplica, error: StorageError) -> bool:
         """Tries to repair corrupt data from another replica. Returns whether it is readable now."""
+        if is_table_damage(error) and len(local.group.configuration.members()) == 1:
+            self._cluster.platform.failed(LostDurableData(str(error)))  # The node salvages it.
         return await self._cluster.repair(local.group, error)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -69,12 +70,19 @@ async def _migrate_locked(path: Path, *, dry_run: bool) -> MigrationResult:
 
 
 async def _trial_run(path: Path) -> Contents | None:
-    trial = path / _TRIAL
+    with linked_copy(path, _TRIAL) as trial:
+        return await _rewrite_engine(trial)
+
+
+@contextlib.contextmanager
+def linked_copy(path: Path, name: str) -> Iterator[Path]:
+    """Provides a temporary copy of a folder's database within that folder."""
+    trial = path / name
     shutil.rmtree(trial, ignore_errors=True)
     try:
         shutil.copytree(path / ENGINE, trial / ENGINE, copy_function=_link_or_copy)
         shutil.copyfile(path / MARK, trial / MARK)
-        return await _rewrite_engine(trial)
+        yield trial
     finally:
         shutil.rmtree(trial, ignore_errors=True)
 

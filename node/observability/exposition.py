@@ -50,6 +50,7 @@ class Sources:
     inflight_bytes: Callable[[], int]
     held_requests: Callable[[], int]
     tls: TlsTerminator | None = None
+    set_aside_bytes: Callable[[], int] = lambda: 0
 
 
 class NodeCollector(Collector):
@@ -143,6 +144,11 @@ class NodeCollector(Collector):
                 "disk_full",
                 "1 while this node refuses records because its disk has too little room, else 0.",
                 self._sources.disk_full(),
+            ),
+            (
+                "set_aside_bytes",
+                "Size of the damaged data that this node has set aside.",
+                self._sources.set_aside_bytes(),
             ),
             (
                 "storage_pressure_ratio",

@@ -35,7 +35,7 @@ from node.storage.tail_cache import TailBudget
 
 logger = logging.getLogger(__name__)
 
-_IDENTITY = struct.Struct("<Q?")  # replica id, whether it was deleted
+REPLICA_IDENTITY = struct.Struct("<Q?")  # replica id, whether it was deleted
 _GROUPS_PER_YIELD = 256
 _POLLED_S = 300.0  # A queue counts as polled for this long after a pull.
 
@@ -216,7 +216,8 @@ class LocalReplicas:
     def _assignment(self, group_id: int) -> tuple[CatalogGroup | None, int]:
         """Returns the group, and the id of the replica assigned to this incarnation or 0."""
         row, me = self._catalog.group(group_id), self._cluster.me
-        for replica in row.replicas if row is not None else ():
+        # The latest comes first, because a salvaged replica is replaced on its own node.
+        for replica in reversed(row.replicas) if row is not None else ():
             if (replica.node_id, replica.incarnation) == (me.node_id, me.incarnation):
                 return row, replica.replica_id
         return row, 0
@@ -257,7 +258,7 @@ class LocalReplicas:
         CorruptEntry if that is unreadable, since a deleted replica could then vote again."""
         try:
             stored = self._engine.get(keys.group_key(group_id, keys.IDENTITY))
-            replica_id, deleted = (0, False) if stored is None else _IDENTITY.unpack(stored)
+            replica_id, deleted = (0, False) if stored is None else REPLICA_IDENTITY.unpack(stored)
         except (CorruptRow, struct.error) as error:
             raise CorruptEntry(
                 f"the last replica of group {group_id} is not known: {error}"
@@ -277,12 +278,12 @@ class LocalReplicas:
             return
         batch = self._engine.new_batch()
         delete_all(self._engine, batch, *keys.group_bounds(group_id))
-        identity = _IDENTITY.pack(replica_id, False)
+        identity = REPLICA_IDENTITY.pack(replica_id, False)
         batch.put(keys.group_key(group_id, keys.IDENTITY), identity)
         self._engine.write(batch)
 
     def _purge(self, batch: WriteBatch, group_id: int, replica_id: int) -> None:
         """Writes the batch, deletes the group's data and records the deletion, all atomically."""
         delete_all(self._engine, batch, *keys.group_bounds(group_id))
-        batch.put(keys.group_key(group_id, keys.IDENTITY), _IDENTITY.pack(replica_id, True))
+        batch.put(keys.group_key(group_id, keys.IDENTITY), REPLICA_IDENTITY.pack(replica_id, True))
         self._engine.write(batch)

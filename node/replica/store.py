@@ -194,7 +194,7 @@ class PartitionStore:
             for effect in effects:
                 moved = True
                 if type(effect) is RecordsAppended:
-                    self.index.put(batch, _row(effect))
+                    self.index.put(batch, index_row(effect))
                 elif type(effect) is Trimmed:
                     self._apply_trim(effect, batch)
                 elif type(effect) is RecordsCompacted and self.leader_term:
@@ -672,7 +672,7 @@ def _skipped_slice(row: RecordRow) -> slice:
     return slice(start, start + _SKIPPED_BYTES.unpack_from(row.columns, _ROW_HEAD.size)[0])
 
 
-def _row(appended: RecordsAppended) -> RecordRow:
+def index_row(appended: RecordsAppended) -> RecordRow:
     features, columns = appended.features, appended.columns
     if appended.ids:
         columns = codec.with_entry_ids(columns, appended.ids)

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from cluster.tasks import TaskGroup
+from node.storage.set_aside import SetAsideData
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +37,8 @@ class DiskRoom(Protocol):
     def total_bytes(self) -> int: ...
     @property
     def full(self) -> bool: ...
+    @property
+    def set_aside(self) -> SetAsideData: ...
 
 
 class Disk(Protocol):
@@ -65,7 +68,9 @@ class DiskWatch:
         hand_over: Callable[[], Awaitable[None]],
         set_avoids_leadership: Callable[[bool], None],
         set_disk_full: Callable[[bool], None],
+        set_aside: SetAsideData | None = None,
     ) -> None:
+        self.set_aside = set_aside or SetAsideData(None)
         self._disk = disk
         self._free_min = disk_free_bytes_min
         self._flush_slow_ms = flush_slow_ms

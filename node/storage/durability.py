@@ -180,16 +180,18 @@ class DurableMark:
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             content = os.pread(file, _FILE_BYTES, 0)
-            slots = (*_SLOT_OFFSETS, _LEGACY_SLOT_OFFSET)
-            numbers = [n for at in slots if (n := _decode_slot(content, at)) is not None]
-            if not numbers or len(content) not in (_FILE_BYTES, _SECTOR_BYTES):
-                raise ValueError(f"{path} is damaged: it holds no intact mark")
+            number = _decode_mark(path, content)
             if len(content) == _SECTOR_BYTES:
                 os.pwrite(file, bytes(_SECTOR_BYTES), _SECTOR_BYTES)
-            return cls(file, max(numbers))
+            return cls(file, number)
         except BaseException:
             os.close(file)
             raise
+
+    @staticmethod
+    def read(path: Path) -> int:
+        """Returns the number without changing the file. Raises like `open`."""
+        return _decode_mark(path, path.read_bytes())
 
     def set(self, number: int) -> None:
         """Stores the number so that it survives a crash of the process."""
@@ -212,6 +214,14 @@ def has_legacy_layout(path: Path) -> bool:
     """Returns whether the mark was created one sector long, even if it was extended since."""
     content = path.read_bytes()
     return len(content) == _SECTOR_BYTES or _decode_slot(content, _LEGACY_SLOT_OFFSET) is not None
+
+
+def _decode_mark(path: Path, content: bytes) -> int:
+    slots = (*_SLOT_OFFSETS, _LEGACY_SLOT_OFFSET)
+    numbers = [n for at in slots if (n := _decode_slot(content, at)) is not None]
+    if not numbers or len(content) not in (_FILE_BYTES, _SECTOR_BYTES):
+        raise ValueError(f"{path} is damaged: it holds no intact mark")
+    return max(numbers)
 
 
 def _encode_slot(number: int) -> bytes:

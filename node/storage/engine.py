@@ -20,6 +20,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import struct
 import sys
 import time
 import weakref
@@ -31,7 +32,12 @@ import rocksdict
 from cluster.interfaces import CorruptRow, LostDurableData, StorageError, WriteBatch
 from node.storage.durability import DurableMark, Flusher, FlushStatistics
 from node.storage.engine_compaction import Compactor
-from node.storage.engine_options import LEVEL_ZERO_FILES_MAX, WRITE_BUFFERS_MAX, open_rocksdb
+from node.storage.engine_options import (
+    LEVEL_ZERO_FILES_MAX,
+    WRITE_BUFFERS_MAX,
+    open_rocksdb,
+    open_tables,
+)
 from node.storage.engine_options import EngineSettings as EngineSettings
 from node.storage.iteration import PinnedIterator, read_error, scan_backward, scan_forward
 from node.storage.keys import COMMIT_NUMBER
@@ -42,6 +48,9 @@ _log = logging.getLogger(__name__)
 # default of 5 ms, a busy loop limited syncs to 161 per second.
 _SWITCH_INTERVAL_S = 0.0005
 _SAMPLE_INTERVAL_S = 0.05
+
+# A write-ahead log begins with its own number and the sequence number of its first write.
+_WAL_HEAD = struct.Struct("<7xIQ")
 
 RANGE_TOMBSTONES_MAX = 1_000  # in one memtable
 # Levels 0 and 1 are compacted as a whole. That takes the space of this many write buffers,
@@ -136,7 +145,8 @@ class RocksEngine:
         kept = _preserve_wal_files(path)
         mark = _open_mark(mark_path)
         try:
-            database = _open_database(path, settings)
+            _check_manifest(path, settings, mark.number)
+            database = _open_database(path, settings, open_rocksdb)
             recovered = _last_batch_number(database)
         except StorageError:
             mark.close()
@@ -144,10 +154,7 @@ class RocksEngine:
         if recovered < mark.number:
             database.close()
             mark.close()
-            raise LostDurableData(
-                f"batch {mark.number} was durable in {path}, and {recovered} is the last one that"
-                " can be read: its log is damaged"
-            )
+            raise _ends_early(path, mark.number, recovered)
         shutil.rmtree(kept)
         # RocksDB writes what it recovers to a synced table file before it opens. Everything that is
         # readable now survives a power failure, even if it was only in the page cache.
@@ -388,9 +395,42 @@ def _open_mark(path: Path) -> DurableMark:
         raise LostDurableData(str(error)) from error
 
 
-def _open_database(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
+def _check_manifest(path: Path, settings: EngineSettings, durable_number: int) -> None:
+    """Raises LostDurableData unless the write-ahead logs continue the tables in the manifest.
+
+    RocksDB accepts a truncated manifest, and deletes the tables that it no longer lists.
+    """
+    firsts = []
     try:
-        return open_rocksdb(path, settings)
+        for log in path.glob("*.log"):
+            with log.open("rb") as file:
+                number, first = _WAL_HEAD.unpack(file.read(_WAL_HEAD.size).ljust(_WAL_HEAD.size))
+            firsts += [first] if number == int(log.stem) else []
+    except OSError as error:
+        raise StorageError(f"cannot read the logs in {path}: {error}") from error
+    tables = _open_database(path, settings, open_tables)
+    try:
+        sequence, flushed = tables.latest_sequence_number(), _last_batch_number(tables)
+    finally:
+        del tables  # Closing would try to flush.
+    if not firsts and flushed < durable_number:
+        raise _ends_early(path, durable_number, flushed)
+    if min(firsts, default=0) > sequence + 1:
+        raise LostDurableData(f"the manifest or a write-ahead log in {path} is incomplete")
+
+
+def _ends_early(path: Path, durable_number: int, last: int) -> LostDurableData:
+    return LostDurableData(
+        f"batch {durable_number} was durable in {path}, and {last} is the last one that can be"
+        " read: its log is damaged"
+    )
+
+
+def _open_database(
+    path: Path, settings: EngineSettings, opener: Callable[[Path, EngineSettings], rocksdict.Rdict]
+) -> rocksdict.Rdict:
+    try:
+        return opener(path, settings)
     except Exception as error:
         reason = str(error).lower()
         if any(sign in reason for sign in _ENVIRONMENT_ERRORS):

@@ -33,6 +33,15 @@ def open_rocksdb(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
     return rocksdict.Rdict(str(path), options, column_families={"default": options})
 
 
+def open_tables(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
+    """Opens the database without its write-ahead log, and without changing or deleting a file."""
+    options = _options(settings)
+    options.create_if_missing(False)
+    options.set_wal_dir(str(path.parent))  # It has no logs.
+    access = rocksdict.AccessType.read_only(False)
+    return rocksdict.Rdict(str(path), options, {"default": options}, access)
+
+
 def _options(settings: EngineSettings) -> rocksdict.Options:
     options = rocksdict.Options(raw_mode=True)
     options.create_if_missing(True)

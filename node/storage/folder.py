@@ -6,13 +6,14 @@
     durable.mark       see durability.py
     logs-before-open/  see engine.py; remains only after a failed open
     ballast            reserved space, released so that a node with a full disk can start
+    salvaged/          a salvage in progress, see node/salvage
     spill/             see spill_files.py; emptied at every open
     workers/<k>/       the folder of worker k, laid out like this one; see node/workers
     set-aside-<n>/     quarantined data, with the cause in reason.txt
 
-If durable data was lost, the rest is set aside, and is never used again or deleted. The node
-continues as a new incarnation, which the cluster treats as a different node, so that it cannot vote
-with a shortened log.
+If durable data was lost, the rest is set aside until an operator deletes it. The node continues as
+a new incarnation, which the cluster treats as a different node, so that it cannot vote with a
+shortened log. If the cluster cannot do without the data, the node salvages it.
 """
 
 from __future__ import annotations
@@ -38,7 +39,6 @@ from node.startup import (
     MigrationRequired,
     NewerFormat,
     NoDiskRoom,
-    StartupError,
     WrongDataFolder,
 )
 from node.storage.durability import has_legacy_layout, sync_directory
@@ -49,18 +49,19 @@ _log = logging.getLogger(__name__)
 # Format 1 names two layouts: that of b8c6abc, which needs a migration, and that of the releases up
 # to 5c4ed57, which opens as it is. Format 2 is the latter, plus the command AdvanceVersion.
 # Format 3 is format 2 with the folders of workers, which older releases would ignore.
-FORMAT_VERSION = 3
-_FORMAT_WITHOUT_WORKERS = 2
+# Format 4 is format 3 with salvaged replicas, which older releases would let vote.
+FORMAT_VERSION = FORMAT_SALVAGED = 4
+_FORMAT_WITHOUT_WORKERS, _FORMAT_WITH_WORKERS = 2, 3
 _LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
-_PRESERVED_LOGS, _BALLAST, _SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
-SPILL, _TEMPORARY = "spill", ".new"
+PRESERVED_LOGS, _BALLAST, SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
+SPILL, SALVAGED, REASON, _TEMPORARY = "spill", "salvaged", "reason.txt", ".new"
 _OWN_FILES = (
     _LOCK,
     _IDENTITY,
     _IDENTITY + _TEMPORARY,
     ENGINE,
     MARK,
-    _PRESERVED_LOGS,
+    PRESERVED_LOGS,
     _BALLAST,
     _BALLAST + _TEMPORARY,
     WORKERS_DIRECTORY,
@@ -160,13 +161,14 @@ class DataFolder:
             )
         if self._identity.cluster_id is None:
             self._write_identity(replace(self._identity, cluster_id=cluster_id))
+            shutil.rmtree(self.path / SALVAGED, ignore_errors=True)
 
     def admit_workers(self) -> None:
         """Durably prepares the folder for workers' data. From then on, a release without workers
         refuses it. Raises OSError."""
-        if self._identity.format_version < FORMAT_VERSION:
+        if self._identity.format_version < _FORMAT_WITH_WORKERS:
             (self.path / WORKERS_DIRECTORY).mkdir(exist_ok=True)
-            self._write_identity(replace(self._identity, format_version=FORMAT_VERSION))
+            self._write_identity(replace(self._identity, format_version=_FORMAT_WITH_WORKERS))
 
     def set_aside(self, reason: str, *, rejoins: str | None = None) -> None:
         """Quarantines all data after a loss, such as a corrupt log or checkpoint, and continues
@@ -278,17 +280,7 @@ class DataFolder:
             raise DataFolderUnusable(str(error)) from error
 
     def _set_aside(self, reason: str) -> None:
-        """Moves the identity last, so that after an interruption the rest still counts as lost."""
-        number = 1
-        while (aside := self.path / f"{_SET_ASIDE}{number}").exists():
-            number += 1
-        aside.mkdir()
-        (aside / "reason.txt").write_text(reason + "\n")
-        for name in (ENGINE, MARK, _PRESERVED_LOGS, _IDENTITY):
-            if (self.path / name).exists():
-                (self.path / name).rename(aside / name)
-        sync_directory(aside)
-        sync_directory(self.path)
+        aside = move_aside(self.path, reason)
         former = self._identity.cluster_id or self._identity.former_cluster_id
         self._identity = FolderIdentity(self._identity.node_id, "", former_cluster_id=former)
         self.lost_durable_data = reason
@@ -342,13 +334,19 @@ def lock_folder(path: Path) -> int:
         raise DataFolderUnusable(f"cannot write in {path}: {error}") from error
 
 
-def find_set_aside(folder: Path, cluster_id: str) -> Path | None:
-    """Returns the directory in which data of this cluster was set aside, if there is one."""
-    for aside in sorted(folder.glob(f"{_SET_ASIDE}*")):
-        with contextlib.suppress(StartupError, OSError):
-            if (identity := read_identity(aside)) and identity.cluster_id == cluster_id:
-                return aside
-    return None
+def move_aside(folder: Path, reason: str) -> Path:
+    """Moves a node's data into a new directory within its folder, and returns that. The identity
+    moves last, so that after an interruption the rest still counts as lost. Raises OSError."""
+    numbers = (aside.name.removeprefix(SET_ASIDE) for aside in folder.glob(f"{SET_ASIDE}*"))
+    aside = folder / f"{SET_ASIDE}{max(map(int, filter(str.isdecimal, numbers)), default=0) + 1}"
+    aside.mkdir()
+    (aside / REASON).write_text(reason + "\n")
+    for name in (ENGINE, MARK, PRESERVED_LOGS, _IDENTITY):
+        if (folder / name).exists():
+            (folder / name).rename(aside / name)
+    sync_directory(aside)
+    sync_directory(folder)
+    return aside
 
 
 def read_identity(folder: Path) -> FolderIdentity | None:
@@ -369,8 +367,8 @@ def read_identity(folder: Path) -> FolderIdentity | None:
         return replace(_parse_identity(content), format_version=version)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise DataFolderUnusable(
-            f"{path} is damaged ({error}): restore it, or move the folder away to let the node"
-            " rejoin empty"
+            f"{path} is damaged ({error}): restore it, run `quorumq salvage` on the folder, or move"
+            " the folder away to let the node rejoin empty"
         ) from error
 
 
@@ -379,7 +377,9 @@ def write_identity(folder: Path, identity: FolderIdentity) -> None:
     path = folder / _IDENTITY
     temporary = path.with_name(_IDENTITY + _TEMPORARY)
     has_workers = (folder / WORKERS_DIRECTORY).exists()
-    version = FORMAT_VERSION if has_workers else _FORMAT_WITHOUT_WORKERS
+    version = _FORMAT_WITH_WORKERS if has_workers else _FORMAT_WITHOUT_WORKERS
+    if identity.format_version == FORMAT_SALVAGED:
+        version = FORMAT_SALVAGED
     content = asdict(replace(identity, format_version=version))
     with temporary.open("w") as file:
         file.write(json.dumps(content, indent=2) + "\n")
@@ -435,8 +435,8 @@ def _refuse_foreign(path: Path) -> None:
     names = sorted(entry.name for entry in path.iterdir())
     if _IDENTITY in names:
         return
-    own_files = (*_OWN_FILES, SPILL) if _LOCK in names else _OWN_FILES
-    foreign = [n for n in names if n not in own_files and not n.startswith(_SET_ASIDE)]
+    own_files = (*_OWN_FILES, SPILL, SALVAGED) if _LOCK in names else _OWN_FILES
+    foreign = [n for n in names if n not in own_files and not n.startswith(SET_ASIDE)]
     if foreign:
         raise DataFolderUnusable(
             f"{path} is not a data folder of quorumq: it holds {foreign[0]}; name an empty folder"

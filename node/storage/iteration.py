@@ -140,6 +140,11 @@ def read_error(error: Exception, what: str) -> StorageError:
     return (StorageError if "Too many open files" in message else CorruptRow)(message)
 
 
+def is_table_damage(error: StorageError) -> bool:
+    """Returns whether a table file is corrupt, which the next compaction of it cannot survive."""
+    return "Corruption: " in str(error) and ".sst" in str(error)
+
+
 def _failure(iterator: RawIterator) -> StorageError | None:
     try:
         iterator.status()

@@ -24,7 +24,8 @@ from node import startup
 from node.config import PROTOCOLS, ConfigError, NodeConfig
 from node.protocols.connection.descriptors import raise_open_files_limit
 from node.protocols.http.monitoring import MonitoringPort
-from node.storage.folder import find_set_aside, lock_folder, read_identity
+from node.storage.folder import lock_folder, read_identity
+from node.storage.set_aside import find_set_aside
 from node.tls_setup import load_tls
 from node.workers import directories, ports
 from node.workers.channel import NodeReadiness, Roster

@@ -120,6 +120,7 @@ CASES = {
     ),
     "QuorumqRequestsHeld": AlertCase(1, [("quorumq_waiting_requests", NODE, "3x200", "3 0x200")]),
     "QuorumqReplicaFailed": gauge("quorumq_failed_replicas", 0, 1, 0),
+    "QuorumqDataSetAside": gauge("quorumq_set_aside_bytes", 0, 1, 0),
     "QuorumqDiskFull": gauge("quorumq_disk_full", 0, 1, 0),
     "QuorumqDiskFilling": AlertCase(
         61, [("quorumq_disk_free_bytes", NODE, "1000-1x200", "2000-1x200")]

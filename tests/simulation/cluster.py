@@ -17,7 +17,15 @@ from functools import partial
 from random import Random
 
 from cluster import features
-from cluster.api import Bootstrap, Changes, HostOptions, NotAMember, Platform, RaftOptions
+from cluster.api import (
+    Bootstrap,
+    Changes,
+    ControllerReplaced,
+    HostOptions,
+    NotAMember,
+    Platform,
+    RaftOptions,
+)
 from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
 from cluster.identity import Identity
@@ -28,7 +36,10 @@ from node.metadata.topics.topic_settings import FEATURE_LEVEL
 from node.observability.counters import NodeCounters
 from node.replica.local import LocalReplica
 from node.rpc.errors import status_of
+from node.salvage.replicas import Replicas
 from node.services import ServiceOptions, Services
+from node.storage.folder import FolderIdentity
+from node.storage.set_aside import SetAsideData
 from quorumq.testing.in_process import InProcessNetwork, InProcessServer
 from tests.simulation.loop import SimClock
 from tests.simulation.machines import SimMachine, voter_violation
@@ -36,6 +47,8 @@ from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.network import NetworkFaults, SimNetwork, SimTransport
 from tests.simulation.service_network import ServiceNetwork
 from tests.simulation.spill_files import SimSpillFiles
+
+FORGETTABLE_BATCHES = 20  # the most that `SimNode.crash` can forget
 
 
 @dataclass
@@ -45,6 +58,7 @@ class SimDisk:
     free_bytes: int = 6 << 30
     total_bytes: int = 8 << 30
     full: bool = False
+    set_aside = SetAsideData(None)
 
 
 class SimNode:
@@ -95,7 +109,9 @@ class SimNode:
         def task_failed(name: str, error: BaseException) -> None:
             if self.parent_id and isinstance(error, NotAMember):
                 return  # its machine deletes it
-            if run != self.crashed_run:  # else: no process is there to fail any more
+            if isinstance(error, ControllerReplaced):
+                self._restarting = asyncio.get_running_loop().create_task(self._restart(run))
+            elif run != self.crashed_run:  # else: no process is there to fail any more
                 self.cluster.task_failed(f"{name} of node {self.node_id}", error)
 
         def new_transport(receiver: Receiver) -> Transport:
@@ -192,6 +208,20 @@ class SimNode:
             self.incarnation = f"i{self.node_id}.{self.wipes + 1}"
             self.cluster_id = ""
 
+    async def salvage(self) -> list[str]:
+        """Treats the disk of this stopped node as damaged, and returns the findings."""
+        identity = FolderIdentity(self.node_id, self.incarnation, self.cluster_id)
+        replicas = Replicas(self.engine, identity)
+        replicas.repair()
+        await self.engine.sync()
+        return replicas.findings
+
+    async def _restart(self, run: int) -> None:
+        if self.is_up and self.runs == run:
+            await self.crash()
+            if self.runs == run:
+                self.start()
+
     async def stop(self) -> None:
         """Gracefully: hands its leaderships over."""
         broker, self.broker = self.broker, None
@@ -264,7 +294,7 @@ class SimCluster:
         self.options = replace(self.options, raft=raft)
 
     def new_engine(self) -> MemoryEngine:
-        return MemoryEngine(sync_delay_s=self._sync_delay_s)
+        return MemoryEngine(sync_delay_s=self._sync_delay_s, remember_synced=FORGETTABLE_BATCHES)
 
     def task_failed(self, name: str, error: BaseException) -> None:
         self.failures.append((name, error))

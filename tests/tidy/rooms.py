@@ -320,6 +320,13 @@ ROOMS = (
         ("node", *DOORWAY, "cluster.founding", "cluster.v1"),
         PROTOBUF,
     ),
+    # A salvage reads RocksDB's files itself, and rewrites stored rows as well.
+    Room(
+        "salvage",
+        ("node.salvage",),
+        ("node", *DOORWAY, "cluster.founding", "cluster.salvaged", "quorumq.v1"),
+        ("cramjam", "google_crc32c", "xxhash"),
+    ),
     # The composition root and the command line see everything; nothing below may import them.
     Room(
         "node",

@@ -15,7 +15,8 @@ from cluster.tasks import TaskGroup
 from cluster.worker_address import PREAMBLE_START
 from node import config
 from node.local_node import free_ports
-from node.storage.folder import DataFolder, FolderLimits, find_set_aside
+from node.storage.folder import DataFolder, FolderLimits
+from node.storage.set_aside import find_set_aside
 from node.workers import directories, metrics, ports
 from node.workers.slot import Slot
 from tests.tidy.test_metrics import families

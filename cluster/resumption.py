@@ -1,0 +1,129 @@
+"""Returns a node with salvaged replicas (salvaged.py) to normal service.
+
+A group that has a leader provides a new copy. A group whose replicas are all on this machine has no
+better copy to wait for, and is recovered. Any other group waits for an operator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from cluster.controller import commands as c
+from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
+from cluster.group import Group
+from cluster.host import Host
+from cluster.interfaces import PeerError
+from cluster.recovery import Recovery, RecoveryRefused
+from cluster.tasks import TaskGroup
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S = 0.1
+_AT_ONCE = 64
+
+
+class ControllerReplaced(Exception):
+    """The node has a new controller replica, and must restart to discard its catalog."""
+
+
+class Resumption:
+    """`has_peers` says whether the settings name another node, which a damaged catalog may not.
+    `restart_with` receives the id of a new controller replica."""
+
+    def __init__(
+        self,
+        me: c.Announcement,
+        host: Host,
+        controller: ControllerAccess,
+        recovery: Recovery,
+        *,
+        has_peers: bool,
+        restart_with: Callable[[int], None],
+    ) -> None:
+        self._me = me
+        self._host = host
+        self._controller = controller
+        self._catalog = controller.catalog
+        self._recovery = recovery
+        self._has_peers = has_peers
+        self._restart_with = restart_with
+
+    async def run(self) -> None:
+        """Returns when no replica counts as salvaged. The controller's comes first, because the
+        others depend on a current catalog."""
+        host, me = self._host, self._me
+        controller = host.groups[CONTROLLER_GROUP_ID]
+        while controller.is_salvaged or not self._controller.has_refreshed:
+            await self._attempt(controller)
+            await asyncio.sleep(_INTERVAL_S)
+        if host.salvage_marks.covers_every_id:
+            host.salvage_marks.limit(self._catalog.counters.next_replica_id)
+        assigned = self._catalog.replicas_on(me.node_id, me.incarnation)
+        waiting = [
+            (row.group_id, replica.replica_id)
+            for row, replica in assigned
+            if row.group_id != CONTROLLER_GROUP_ID and replica.replica_id < host.salvage_marks.below
+        ]
+        while waiting := [pair for pair in waiting if self._may_be_salvaged(*pair)]:
+            opened = filter(None, (host.groups.get(group_id) for group_id, _ in waiting))
+            due = [group for group in opened if self._is_due(group)][:_AT_ONCE]
+            async with TaskGroup("resumption") as tasks:
+                for group in due:
+                    tasks.start(self._attempt(group), name=f"group-{group.group_id}")
+            await asyncio.sleep(_INTERVAL_S if due else 10 * _INTERVAL_S)
+
+    def _may_be_salvaged(self, group_id: int, replica_id: int) -> bool:
+        row, group = self._catalog.group(group_id), self._host.groups.get(group_id)
+        if row is None or replica_id not in row.desired:
+            return False
+        return group is None or group.replica_id != replica_id or group.is_salvaged
+
+    def _is_due(self, group: Group) -> bool:
+        row = self._catalog.group(group.group_id)
+        is_led = self._host.peers.leader_of(group.group_id) is not None
+        return group.is_salvaged and row is not None and (is_led or self._is_local(row))
+
+    def _is_local(self, row: CatalogGroup) -> bool:
+        machines = {self._catalog.machine_of(replica.node_id) for replica in row.replicas}
+        return len(machines) == 1
+
+    async def _attempt(self, group: Group) -> None:
+        try:
+            if not group.is_salvaged:
+                await self._controller.refresh()
+            elif self._host.peers.leader_of(group.group_id) is not None:
+                await self._replace(group)
+            else:
+                await self._recover_if_local(group.group_id)
+        except (ControllerUnavailable, PeerError, RecoveryRefused) as error:
+            logger.debug("group %d: its salvaged replica waits: %s", group.group_id, error)
+
+    async def _replace(self, group: Group) -> None:
+        if group.group_id != CONTROLLER_GROUP_ID:
+            command = c.ReplaceReplica(group_id=group.group_id, replica_id=group.replica_id)
+            await self._controller.propose(command)
+            return
+        # The local catalog no longer advances, and may even have the wrong id for this replica.
+        old = await self._controller.ask_leader(c.RegisterMember(member=self._me))
+        if isinstance(old, c.MemberRegistered):
+            replica_id = old.controller_replica_id
+            command = c.ReplaceReplica(group_id=CONTROLLER_GROUP_ID, replica_id=replica_id)
+            await self._controller.ask_leader(command)
+            new = await self._controller.ask_leader(c.RegisterMember(member=self._me))
+            if isinstance(new, c.MemberRegistered) and new.controller_replica_id != replica_id:
+                self._restart_with(new.controller_replica_id)
+                await asyncio.Future()
+
+    async def _recover_if_local(self, group_id: int) -> None:
+        row, is_controller = self._catalog.group(group_id), group_id == CONTROLLER_GROUP_ID
+        if row is None or not self._is_local(row):
+            return
+        if is_controller and (self._has_peers or self._me.parent_id):
+            return
+        node_id = await self._recovery.choose(group_id)
+        if not is_controller:
+            await self._controller.propose(c.NoteRecovery(group_id=group_id))
+        await self._recovery.go_on(group_id, node_id)

@@ -1,0 +1,12 @@
+"""Rebuilds a data directory from whatever is readable in a damaged one.
+
+    checksums.py, tables.py, wal.py   read RocksDB's files without RocksDB
+    rows.py                           merges them into the newest version of every row
+    replica.py                        inspects and rewrites the stored log of one group
+    catalog.py, partition.py          make the controller's replica and the partitions usable
+    replicas.py                       does so for every replica, and describes the losses
+    directory.py                      runs these steps, and writes the new directory
+
+The result may lack acknowledged writes, so its replicas are marked as salvaged, and take no part in
+their groups (cluster/salvaged.py).
+"""

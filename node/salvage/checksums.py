@@ -1,0 +1,100 @@
+"""Verifies the checksums in RocksDB's files, and corrects a single flipped bit."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+
+import google_crc32c
+import xxhash
+
+_MASK_32 = 0xFFFFFFFF
+_CRC_POLYNOMIAL = 0x82F63B78
+_CRC_MASK_DELTA = 0xA282EAD8
+_LAST_BYTE_PRIME = 0x6B9083D9
+# A search takes up to a second. After this many in vain, the damage is not of that kind.
+_FAILED_SEARCHES_MAX = 16
+_SEARCHED_BLOCK_BYTES_MAX = 64 << 10
+
+
+class Damage:
+    """Counts the faults that were found in each file, and limits the effort spent on them."""
+
+    def __init__(self) -> None:
+        self._faults = Counter[tuple[str, str]]()
+        self._searches_left = _FAILED_SEARCHES_MAX
+
+    def note(self, file: Path, fault: str) -> None:
+        self._faults[file.name, fault] += 1
+
+    def findings(self) -> list[str]:
+        return [
+            f"{name}: {fault}" + (f" ({count:,} times)" if count > 1 else "")
+            for (name, fault), count in sorted(self._faults.items())
+        ]
+
+    def checked_record(self, file: Path, data: bytes, masked_crc: int) -> bytes | None:
+        """Returns the data of a WAL record or a blob, or None if it cannot be corrected."""
+        if (actual := crc(data)) == masked_crc:
+            return data
+        if (actual ^ masked_crc).bit_count() == 1:
+            return self._corrected(file, lambda: data)
+        return self._corrected(file, lambda: _search_crc(data, masked_crc))
+
+    def checked_block(self, file: Path, block: bytes, stored: int, modifier: int) -> bytes | None:
+        """Returns a table block with its type byte, or None if it cannot be corrected."""
+        if (actual := (block_checksum(block) + modifier) & _MASK_32) == stored:
+            return block
+        if (actual ^ stored).bit_count() == 1:
+            return self._corrected(file, lambda: block)
+        if len(block) > _SEARCHED_BLOCK_BYTES_MAX:
+            return None
+        return self._corrected(file, lambda: _search_block(block, (stored - modifier) & _MASK_32))
+
+    def _corrected(self, file: Path, search: Callable[[], bytes | None]) -> bytes | None:
+        found = search() if self._searches_left > 0 else None
+        if found is None:
+            self._searches_left -= 1
+        else:
+            self.note(file, "a flipped bit was corrected")
+        return found
+
+
+def crc(data: bytes) -> int:
+    """Returns the CRC-32C in the masked form that RocksDB stores."""
+    value: int = google_crc32c.value(data)
+    return ((value >> 15 | value << 17) + _CRC_MASK_DELTA) & _MASK_32
+
+
+def block_checksum(block: bytes | bytearray) -> int:
+    """Returns the XXH3 checksum of a table block, whose last byte is its compression type."""
+    hashed = xxhash.xxh3_64_intdigest(memoryview(block)[:-1])
+    return (hashed ^ block[-1] * _LAST_BYTE_PRIME) & _MASK_32
+
+
+def _search_block(block: bytes, checksum: int) -> bytes | None:
+    candidate = bytearray(block)
+    for bit in range(8 * len(block)):
+        candidate[bit >> 3] ^= 1 << (bit & 7)
+        if block_checksum(candidate) == checksum:
+            return bytes(candidate)
+        candidate[bit >> 3] ^= 1 << (bit & 7)
+    return None
+
+
+def _search_crc(data: bytes, masked_crc: int) -> bytes | None:
+    """Runs the CRC register backwards. A CRC is linear, so the difference between the two values
+    shrinks to a single bit at the position of the error."""
+    rotated = (masked_crc - _CRC_MASK_DELTA) & _MASK_32
+    difference = google_crc32c.value(data) ^ (rotated >> 17 | rotated << 15) & _MASK_32
+    for bit in reversed(range(8 * len(data))):
+        if difference >> 31:
+            difference = (difference ^ _CRC_POLYNOMIAL) << 1 | 1
+        else:
+            difference <<= 1
+        if difference == 1:
+            corrected = bytearray(data)
+            corrected[bit >> 3] ^= 1 << (bit & 7)
+            return bytes(corrected)
+    return None
