@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from functools import cache
 
 from google.protobuf.any_pb2 import Any as AnyMessage
 from google.rpc import status_pb2  # type: ignore[import-untyped]
@@ -97,7 +98,12 @@ class RequestRefused(Exception):
 
 
 def reason_of(error: pb.Error) -> str:
-    return pb.Reason.Name(error.reason).removeprefix("REASON_")
+    return _reason_name(error.reason)
+
+
+@cache
+def _reason_name(reason: pb.Reason) -> str:
+    return pb.Reason.Name(reason).removeprefix("REASON_")
 
 
 def bad_request(field: str, description: str) -> RequestRefused:

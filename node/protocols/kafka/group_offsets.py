@@ -16,7 +16,7 @@ from kafka.protocol.consumer.group import (
 from kafka.protocol.producer.transaction import TxnOffsetCommitRequest, TxnOffsetCommitResponse
 
 from node.api.fenced_transactions import TransactionRef
-from node.api.groups import CommittedOffset, Failure, MemberClaim, PartitionName
+from node.api.groups import CommittedOffset, Enlist, Failure, MemberClaim, PartitionName
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.group_errors import FAILURES, group_code
@@ -28,6 +28,7 @@ from node.rpc.errors import RequestRefused
 
 _NO_TOPIC = "invalid/"  # No topic has this name, so the broker treats it as unknown.
 _NO_OFFSET = CommittedOffset()
+_PART_SIZE = 5_000
 # From this version on, TxnOffsetCommit needs no AddOffsetsToTxn (KIP-890).
 _FIRST_BEGINNING_VERSION = 5
 _RETRIABLE = (
@@ -57,7 +58,7 @@ class KafkaGroupOffsets(KafkaModule):
         claim = MemberClaim(request.member_id, request.group_instance_id, generation)
         offsets = await _offsets_of(call, request)
         try:
-            failures = await self._groups.commit(request.group_id, claim, offsets, call.context)
+            failures = await self._write(call, request, claim, offsets)
         except FAILURES as why:
             failures = dict.fromkeys(offsets, why)
         entry = OffsetCommitResponse.OffsetCommitResponseTopic
@@ -85,9 +86,7 @@ class KafkaGroupOffsets(KafkaModule):
         offsets = await _offsets_of(call, request)
         failures: Mapping[PartitionName, Failure | KafkaRefused]
         try:
-            failures = await self._groups.commit(
-                request.group_id, claim, offsets, call.context, enlist
-            )
+            failures = await self._write(call, request, claim, offsets, enlist)
         except (*FAILURES, KafkaRefused) as why:
             failures = dict.fromkeys(offsets, why)
         entry = TxnOffsetCommitResponse.TxnOffsetCommitResponseTopic
@@ -95,6 +94,36 @@ class KafkaGroupOffsets(KafkaModule):
             call, request, failures, entry, entry.TxnOffsetCommitResponsePartition
         )
         return TxnOffsetCommitResponse(topics=results)
+
+    async def _write(
+        self,
+        call: KafkaCall,
+        request: Any,
+        claim: MemberClaim,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        enlist: Enlist | None = None,
+    ) -> dict[PartitionName, Failure]:
+        failures: dict[PartitionName, Failure] = {}
+        for names in _parts(list(offsets)):
+            part = {name: offsets[name] for name in names}
+            failures |= await self._groups.commit(
+                request.group_id, claim, part, call.context, enlist
+            )
+            await call.pace(len(part))
+        return failures
+
+    async def _read(
+        self, call: KafkaCall, request: Any, names: Sequence[PartitionName]
+    ) -> tuple[dict[PartitionName, CommittedOffset], dict[PartitionName, Failure]]:
+        if request.topics is None:
+            return await self._groups.fetch_offsets(request.group_id, None, call.context)
+        offsets, failures = dict[PartitionName, CommittedOffset](), dict[PartitionName, Failure]()
+        for part in _parts(names):
+            found, failed = await self._groups.fetch_offsets(request.group_id, part, call.context)
+            offsets |= found
+            failures |= failed
+            await call.pace(len(part))
+        return offsets, failures
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
         names = await call.rows(
@@ -122,9 +151,7 @@ class KafkaGroupOffsets(KafkaModule):
         names = await call.rows((_full_name(name), n) for name in asked for n in asked[name])
         code = KafkaCode.NONE
         try:
-            offsets, failures = await self._groups.fetch_offsets(
-                request.group_id, None if request.topics is None else names, call.context
-            )
+            offsets, failures = await self._read(call, request, names)
             codes = dict(await call.rows((n, group_code(call, why)) for n, why in failures.items()))
             for staged in [name for name, one in offsets.items() if not one.is_stable]:
                 if request.require_stable:
@@ -158,6 +185,11 @@ class KafkaGroupOffsets(KafkaModule):
             for name, partitions in asked.items()
         ]
         return OffsetFetchResponse(error_code=code, topics=topics)
+
+
+def _parts(names: Sequence[PartitionName]) -> Iterable[Sequence[PartitionName]]:
+    """Divides a request, because the coordinator checks the partitions of a call all at once."""
+    return (names[at : at + _PART_SIZE] for at in range(0, len(names) or 1, _PART_SIZE))
 
 
 def _partition_code(code: KafkaCode, version: int) -> KafkaCode:

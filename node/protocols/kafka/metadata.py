@@ -131,7 +131,10 @@ class MetadataRequests(KafkaModule):
         found = await find_topics(
             self._topology, call, names, within_s=ELECTION_WAIT_S, is_for_sending=True
         )
-        return {name: one if isinstance(one, Topic) else _code(one) for name, one in found.items()}
+        rows = (
+            (name, one if isinstance(one, Topic) else _code(one)) for name, one in found.items()
+        )
+        return dict(await call.rows(rows))
 
     async def _create_missing(
         self, call: KafkaCall, found: Mapping[str, Topic | KafkaCode]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,6 +22,8 @@ class SqsCall:
     # Whether queues must be looked up in the current catalog, instead of this node's copy.
     needs_fresh: bool = False
     warnings: list[str] = field(default_factory=list)
+    # This is called once the response has been rendered, or the call has failed.
+    on_end: Callable[[], None] | None = None
 
 
 def required(parameters: Parameters, name: str) -> Any:

@@ -89,8 +89,12 @@ class SqsProtocol:
         try:
             operation, parameters = await self._work.run(parse_request(request))
             call = SqsCall(request, parameters, context)
-            result = await self._run(operation, call)
-            response = await self._work.run(result_response(request, operation, result))
+            try:
+                result = await self._run(operation, call)
+                response = await self._work.run(result_response(request, operation, result))
+            finally:
+                if call.on_end is not None:
+                    call.on_end()
         except SqsError as error:
             return error_response(request, error, operation)
         except Exception as failure:

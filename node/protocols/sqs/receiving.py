@@ -31,6 +31,8 @@ MESSAGES_MAX = 10
 _ANSWER_BYTES_MAX = 20 << 20
 # All nodes use this session for receives with an attempt id, so that any of them can repeat one.
 _ATTEMPTS_SESSION = "sqs"
+# Converting and escaping can take ten times the size of the records, so large answers take turns.
+EXPANDING_MAX, _LARGE_BYTES = 2, 128 << 10
 _ALIGNED_WAIT_MS_MIN = 10_000
 
 
@@ -42,6 +44,7 @@ class MessageReceiver:
         self._resolver = resolver
         self._long_polls: dict[asyncio.Timeout, None] = {}
         self._is_draining = False
+        self._expanding = asyncio.Semaphore(EXPANDING_MAX)
 
     def start_draining(self) -> None:
         self._is_draining = True
@@ -54,6 +57,9 @@ class MessageReceiver:
         response = await self._pull(_pull_request(call.parameters, queue), call)
         if not response.deliveries:
             return {}
+        if sum(len(delivery.batch) for delivery in response.deliveries) > _LARGE_BYTES:
+            await self._expanding.acquire()
+            call.on_end = self._expanding.release
         return {"Messages": await self._api.work.run(self._messages(response, queue, call))}
 
     def _messages(

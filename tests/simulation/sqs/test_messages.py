@@ -9,6 +9,7 @@ from xml.etree import ElementTree
 import pytest
 
 from node.protocols.sqs.exchange import SqsRequest
+from node.protocols.sqs.receiving import EXPANDING_MAX
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import records_pb2 as records
 from tests.simulation.sqs.harness import ACCOUNT, bodies, fails, redrive, simulated, timed
@@ -343,3 +344,13 @@ async def test_attribute_names_may_have_any_letters(sqs):
     assert message["MD5OfMessageAttributes"] == sent["MD5OfMessageAttributes"]
     with fails("InvalidParameterValue", "can contain letters"):
         await sqs.send("names", "a", MessageAttributes={"a§": value})
+
+
+@simulated
+async def test_large_answers_take_turns_and_all_arrive(sqs):
+    await sqs.create("large")
+    texts = [str(number) * 200_000 for number in range(EXPANDING_MAX + 2)]
+    for text in texts:
+        await sqs.send("large", text)
+    answers = await asyncio.gather(*(sqs.receive("large", 1) for _ in texts))
+    assert sorted(message["Body"] for (message,) in answers) == texts
