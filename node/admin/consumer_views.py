@@ -130,7 +130,7 @@ class ConsumerViews:
                 silent_ms=silent_ms,
                 session_timeout_ms=session.timeout_ms,
             )
-        others = named.sessions(queue, local.partition, local.store.stamp().wall_time_ms)
+        others = named.sessions(local, queue)
         found = chain(response.sessions, (s for s in others if s.session_id > request.page_token))
         chosen = nsmallest(request.page_size, found, key=lambda session: session.session_id)
         return pb.ListSessionsResponse(sessions=chosen)

@@ -102,7 +102,7 @@ class LeaderSampler:
     def _add_queue(self, sums: pb.SubscriptionStatistics, local: LocalReplica, queue: Queue) -> int:
         """Adds a queue's figures and returns the number of rows that it visited."""
         end = local.store.machine.stable_offset
-        sums.consumers = max(sums.consumers, consumers_of(queue))
+        sums.consumers = max(sums.consumers, consumers_of(local, queue))
         sums.polled_partitions += local.is_polled(queue.subscription_id)
         sums.given_up_records += queue.next_dead_letter - 1
         sums.retention_dropped_records += queue.dropped.retention

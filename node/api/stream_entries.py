@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from node.api.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
 from node.api.context import RequestContext
-from node.api.reply_topics import may_name_reply, reply_topic_rule
+from node.api.reply_topics import may_name_reply
 from node.api.rules import AccessRule
 from node.api.stream_keys import key_of_stream
 from node.api.stream_removal import authorize_removal, remove
@@ -20,14 +20,14 @@ from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action
 from node.auth.quotas import Traffic
 from node.entries.batch import Added as Added
-from node.entries.batch import EntryBatch, added_of
+from node.entries.batch import EntryBatch, added_of, deleted_at_once
 from node.entries.batch import NewEntry as NewEntry
 from node.entries.batch import TrimRule as TrimRule
 from node.entries.pages import page_ids as page_ids
 from node.entries.service import EntryService, Reporter
 from node.entries.service import Outcomes as Outcomes
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topics.model import Topic
+from node.metadata.topics.model import SubscriptionKind, Topic
 from node.metadata.topics.topic_settings import settings_of
 from node.partition.commands import TransactionRef
 from node.partition.entries.idempotence import DIGEST_BYTES as DIGEST_BYTES
@@ -41,7 +41,6 @@ from node.partition.entries.ids import RefPolicy as RefPolicy
 from node.partition.entries.ids import pack_id as pack_id
 from node.partition.entries.ids import unpack_id as unpack_id
 from node.records.batches import batch_of
-from node.records.ingest import BatchLimits
 from node.replica import codec
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
@@ -59,6 +58,7 @@ _READ = AccessRule(Action.CONSUME)
 _DESCRIBE = AccessRule(Action.DESCRIBE)
 _QUALIFY = AccessRule(None)
 _CONFIGURE = (AccessRule(Action.PRODUCE), _READ)
+_CHECKS_PER_TURN = 500
 _CHOSEN_IDS = (IdMode.EXPLICIT, IdMode.NEXT_SEQUENCE)
 
 
@@ -87,7 +87,7 @@ class EntryWriter:
         self._context = context
         self._may_trim = may_trim
         self._may_choose_ids = may_trim or key_of_stream(topic) is not None
-        self._record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
+        self.record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
         self._catalog_version = admission.catalog.version
         self._now = asyncio.get_running_loop().time
         self._valid_until = self._now() + REVIEW_EVERY_S
@@ -133,13 +133,18 @@ class EntryWriter:
             self._catalog.version == self._catalog_version
             and self._now() <= self._valid_until
             and self._service.has_room
-            and size <= self._record_bytes_max
+            and size <= self.record_bytes_max
             and not self.limits.requires_keys
             and (
                 context.authorizer is None
                 or not self._quotas.wait_s(context.principal, Traffic.PRODUCE)
             )
         )
+
+
+class AdmittedEntries(NamedTuple):
+    writer: EntryWriter
+    entries: Sequence[NewEntry]
 
 
 class StreamEntriesApi:
@@ -156,44 +161,52 @@ class StreamEntriesApi:
         self._router = router
         self._admission = admission
         self._usage = usage
-        self._reply_rule = partial(reply_topic_rule, admission.catalog)
         self._catalog_changed: asyncio.Event | None = None
         router.watch_catalog(self._wake_waiters)
 
     async def open_writer(
-        self, topic: str, partition: int, entries: Sequence[NewEntry], context: RequestContext
-    ) -> EntryWriter:
-        """Admits these entries, and waits until the caller's quota and the node have room. The
-        caller may then `queue` them."""
+        self,
+        topic: str,
+        partition: int,
+        drafts: Sequence[NewEntry],
+        complete: Callable[[int], Awaitable[Sequence[NewEntry]]],
+        context: RequestContext,
+    ) -> AdmittedEntries:
+        """Admits entries, and waits until the caller's quota and the node have room. The caller
+        may then `queue` them. `complete` gives the drafts their records, whose form depends on the
+        largest size that the topic allows."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
-            may_trim = any(entry.trim is not None for entry in entries)
+            may_trim = any(entry.trim is not None for entry in drafts)
             if may_trim:  # A refused XADD must not create its stream.
                 await authorize_removal(self._admission, ticket, topic)
             found, group_id = await self._find(ticket, topic, partition, (_PRODUCE,))
             # A chosen id moves the last id as XSETID does, and the highest one ends all appends.
-            if key_of_stream(found) is None and any(one.mode in _CHOSEN_IDS for one in entries):
+            if key_of_stream(found) is None and any(one.mode in _CHOSEN_IDS for one in drafts):
                 may_trim = True
             if may_trim:
                 await authorize_removal(self._admission, ticket, topic, found)
             await self._service.ensure_version()
             self._usage.check(found.name)
-            for entry in entries:
-                _check_record(entry.record, settings_of(found).limits)
-                if context.authorizer is not None and may_name_reply(entry.record):
-                    request = wire.ProduceRequest(topic=found.name)
-                    received = ReceivedProduce(request, batch_of([entry.record]))
-                    await self._admission.authorize(ticket, received, self._reply_rule)
             writer = EntryWriter(
                 self._service, self._admission, found, group_id, context, may_trim=may_trim
             )
+            entries = await complete(writer.record_bytes_max)
+            for count, entry in enumerate(entries, 1):
+                if not count % _CHECKS_PER_TURN:
+                    await asyncio.sleep(0)
+                _check_record(entry.record, writer)
+                if context.authorizer is not None and may_name_reply(entry.record):
+                    request = wire.ProduceRequest(topic=found.name)
+                    received = ReceivedProduce(request, batch_of([entry.record]))
+                    await self._admission.authorize(ticket, received, self._admission.reply_rule)
             if wait_s := self._admission.quotas.wait_s(context.principal, Traffic.PRODUCE):
                 await ticket.sleep(wait_s)
             await self._service.wait_for_room(Deadline.of(context))
-            return writer
+            return AdmittedEntries(writer, entries)
 
     async def add_atomically(
         self,
-        additions: Sequence[tuple[EntryWriter, Sequence[NewEntry]]],
+        additions: Sequence[AdmittedEntries],
         acks: Sequence[AckRequest],
         transactions: TransactionApi,
         context: RequestContext,
@@ -205,16 +218,17 @@ class StreamEntriesApi:
                 writer.count(len(entries), sum(len(entry.record) for entry in entries))
             if len(additions) == 1 and not acks:
                 writer, entries = additions[0]
-                if len(batches := _batches(writer, entries)) == 1:
-                    request, deadline = batches[0].request(), Deadline.of(context)
+                if len(batch := next(_batches(writer, entries))) == len(entries):
+                    request, deadline = batch.request(), Deadline.of(context)
                     result = await self._service.change(writer.group_id, request, deadline)
                     return [list(added_of(result))]
             outcomes: list[list[Added]] = [[] for _ in additions]
-            planned = [
-                self._planned(writer, batch, added)
-                for (writer, entries), added in zip(additions, outcomes, strict=True)
-                for batch in _batches(writer, [entry._replace(trim=None) for entry in entries])
-            ]
+            planned: list[PlannedBatch] = []
+            for (writer, entries), added in zip(additions, outcomes, strict=True):
+                for batch in _batches(writer, (entry._replace(trim=None) for entry in entries)):
+                    if len(planned) > 1:
+                        await asyncio.sleep(0)
+                    planned.append(self._planned(writer, batch, added))
             await transactions.commit_planned(planned, acks, context)
             for (writer, entries), added in zip(additions, outcomes, strict=True):
                 await self._trim_committed(writer, entries, added, context)
@@ -234,6 +248,13 @@ class StreamEntriesApi:
             found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
             run = partial(self._service.change, group_id, request, deadline)
             return await remove(self._admission, ticket, found, run)
+
+    def deleted_at_once(self, topic: str) -> int:
+        """Returns how many ids one change of the topic, given by its full name, should delete."""
+        catalog = self._router.catalog
+        if (found := catalog.topic_by_name(topic)) is None:
+            return deleted_at_once(0)
+        return deleted_at_once(catalog.count_subscriptions(SubscriptionKind.QUEUE, found.number))
 
     async def read(
         self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext
@@ -326,20 +347,21 @@ class StreamEntriesApi:
                 await self._service.change(writer.group_id, request, Deadline.of(context))
 
 
-def _batches(writer: EntryWriter, entries: Sequence[NewEntry]) -> list[EntryBatch]:
-    batches: list[EntryBatch] = []
+def _batches(writer: EntryWriter, entries: Iterable[NewEntry]) -> Iterator[EntryBatch]:
+    batch = EntryBatch(writer.limits)
     for entry in entries:
-        if not (batches and batches[-1].add(entry)):
-            batches.append(EntryBatch(writer.limits))
-            batches[-1].add(entry)
-    return batches
+        if not batch.add(entry):
+            yield batch
+            batch = EntryBatch(writer.limits)
+            batch.add(entry)
+    yield batch
 
 
-def _check_record(record: bytes, limits: BatchLimits) -> None:
+def _check_record(record: bytes, writer: EntryWriter) -> None:
     """The leader would refuse the whole batch, which other clients share."""
-    if len(record) > (allowed := min(limits.record_bytes_max, limits.batch_bytes_max)):
+    if len(record) > (allowed := writer.record_bytes_max):
         text = f"the entry has {len(record)} bytes, and the topic allows {allowed}"
         raise RequestRefused("RECORD_TOO_LARGE", text)
-    if limits.requires_keys and not Record.FromString(record).HasField("key"):
+    if writer.limits.requires_keys and not Record.FromString(record).HasField("key"):
         text = "the entry has no field 'key', which a compacted topic requires"
         raise RequestRefused("MALFORMED_BATCH", text)

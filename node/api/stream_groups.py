@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -23,7 +23,7 @@ from node.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
 from node.partition.pending.group import PENDING_LEASE_ID
 from node.partition.pending.ids import ID_MAX, id_message, id_of, ids_of
 from node.pending.blocked import Line
-from node.pending.proposer import STEP_ENTRIES_MAX
+from node.pending.proposer import READ_ENTRIES_MAX
 from node.pending.service import REPLY_BYTES_MAX, Group, GroupService, Outcome
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused
@@ -34,7 +34,7 @@ from quorumq.v1 import messaging_pb2 as messaging
 __all__ = [
     "ID_MAX",
     "MISSING",
-    "STEP_ENTRIES_MAX",
+    "READ_ENTRIES_MAX",
     "GroupRef",
     "Outcome",
     "StreamGroupApi",
@@ -51,6 +51,8 @@ MISSING = ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
 
 _Step = own.GroupStep
 _BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.001, 0.1
+_STREAMS_PER_TURN = 100
+_CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
 _OPERATIONS: dict[int, str] = {
     _Step.KIND_ACK: "Ack",
     _Step.KIND_ACK_DELETE: "Ack",
@@ -196,6 +198,8 @@ class StreamGroupApi:
         """Applies any step but a read, exactly once."""
 
         def run(group: Group) -> Awaitable[Outcome]:
+            if step.kind in _CLAIMS:
+                self._service.consumers.note(group, step.consumer, context.client)
             is_confined = step.force and not context.has(
                 Permission(Action.CONSUME, context.qualify(ref.topic))
             )
@@ -209,7 +213,7 @@ class StreamGroupApi:
             if step.kind == _Step.KIND_ACK_DELETE:
                 await authorize_removal(self._admission, ticket, ref.topic)
                 return await self._in_group(ref, context, partial(self._remove, ticket, ref, run))
-            if is_claim := step.kind in (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM):
+            if is_claim := step.kind in _CLAIMS:
                 await self._await_quota(ticket)
             outcome = await self._in_group(ref, context, run)
             if is_claim:
@@ -246,7 +250,9 @@ class StreamGroupApi:
         """Performs the reads, until one is refused or the reply is full. If none has a reply, it
         waits for `block_ms`, where 0 means for ever and None not at all."""
         with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
-            for one in reads:
+            for count, one in enumerate(reads, 1):
+                if not count % _STREAMS_PER_TURN:
+                    await asyncio.sleep(0)
                 await self._authorize(ticket, one.ref, Action.CONSUME)
                 context.client.poll(full_name(context.qualify(one.ref.topic)), one.ref.name)
                 try:
@@ -263,7 +269,17 @@ class StreamGroupApi:
                 size += 0 if one.outcome is None else one.outcome.size
             if block_ms is not None and not any(one.has_reply for one in reads):
                 until = began + block_ms / 1000 if block_ms else None
-                await self._block(reads, ticket, since_ms, until)
+                with ExitStack() as waiting:
+                    for one in reads:
+                        self._note_waiting(one, context, waiting)
+                    await self._block(reads, ticket, since_ms, until)
+
+    def _note_waiting(self, one: StreamRead, context: RequestContext, until: ExitStack) -> None:
+        """Keeps a blocked reader among the connected consumers, however long it waits."""
+        assert one.group is not None, "a read that was not tried"
+        topic, client = full_name(context.qualify(one.ref.topic)), context.client
+        until.enter_context(client.poll(topic, one.ref.name))
+        until.enter_context(self._service.consumers.waiting(one.group, one.step.consumer, client))
 
     async def _block(
         self, reads: Sequence[StreamRead], ticket: Ticket, since_ms: int, until: float | None
@@ -291,6 +307,7 @@ class StreamGroupApi:
 
         def run(group: Group) -> Awaitable[Outcome]:
             one.group = group
+            self._service.consumers.note(group, one.step.consumer, context.client)
             if one.step.kind == _Step.KIND_READ_HISTORY:
                 return self._service.step(group, one.step, Deadline(HOLD_S))
             return self._service.read_new(group, one.step, Deadline(HOLD_S), is_woken=is_woken)

@@ -36,6 +36,7 @@ def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
     """List the consumer sessions of a subscription.
 
     Node 0 means that the consumer is disconnected. It can reconnect until its session times out.
+    A Redis consumer never times out, and also has node 0 after five minutes without a read.
     The AMQP consumers of a node share one session, so a second table shows each consumer with its
     connection.
     """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,8 +19,10 @@ from node.records.ingest import BatchLimits
 from node.v1 import entries_pb2 as pb
 
 BATCH_ENTRIES_MAX = 2_000
+DELETED_AT_ONCE_MAX, _DELETION_VISITS_MAX = 1_000, 5_000
 _BATCH_BYTES_MAX = 1 << 20
 _BATCH_TRIMS_MAX = 100  # Each may cost a search of the index.
+_BATCH_GROUP_TRIMS_MAX = 4  # With ACKED or DELREF, each also visits every group.
 _AUTOMATIC = bytes([IdMode.AUTOMATIC])
 
 # An id, or why the entry has none. An Addition is an int too, so test for it first.
@@ -100,7 +103,7 @@ class EntryBatch:
             and self._trims[-1][2] == place
         ):
             self._trims[-1] = trim, self._trims[-1][1], place + 1
-        elif len(self._trims) < _BATCH_TRIMS_MAX:
+        elif len(self._trims) < (_BATCH_GROUP_TRIMS_MAX if trim.policy else _BATCH_TRIMS_MAX):
             self._trims.append((trim, place, place + 1))
         else:
             return False
@@ -127,6 +130,17 @@ def _replaces(trim: TrimRule, mode: IdMode, earlier: TrimRule) -> bool:
         return True
     is_higher = trim.is_by_id and trim.threshold > earlier.threshold
     return is_higher and mode is IdMode.AUTOMATIC and trim[1:] == earlier[1:]
+
+
+async def pause_if_large(size: int) -> None:
+    """Ends the turn between the stages of a large entry, each of which copies it several times."""
+    if size > 2 * _BATCH_BYTES_MAX:
+        await asyncio.sleep(0)
+
+
+def deleted_at_once(queues: int) -> int:
+    """Returns how many ids one log entry may delete, given that each concerns every queue."""
+    return min(DELETED_AT_ONCE_MAX, _DELETION_VISITS_MAX // max(1, queues)) or 1
 
 
 def added_of(result: pb.EntryResult) -> Sequence[Added]:

@@ -6,19 +6,21 @@ never compared, because XSETID may have given lower ids to later ones. Functions
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from cluster.interfaces import EngineReader
 from node.partition.entries.aborts import entries_added
-from node.partition.entries.ids import id_text, unpack_runs
+from node.partition.entries.ids import PackedRuns, id_text, unpack_runs
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
 from node.replica.store import PartitionStore, row_columns
 from node.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
 
+_SEARCHES_PER_TURN, _IDS_PER_TURN = 16, 1_000
 _GALLOP = 32  # Most searches are for recent entries, so they step back from the end by this factor.
 
 
@@ -36,8 +38,18 @@ def row_ids(
     store: PartitionStore, row: RecordRow, reader: EngineReader | None = None
 ) -> Sequence[int]:
     """Returns an id for each offset of the row, even if its record is removed."""
-    if (columns := row_columns(row)) and (packed := Columns.FromString(columns).entry_ids):
-        return unpack_runs(packed)
+    return unpack_runs(packed) if (packed := _runs(row)) else _implied_ids(store, row, reader)
+
+
+def _searched_ids(store: PartitionStore, row: RecordRow) -> PackedRuns | range:
+    return PackedRuns(packed) if (packed := _runs(row)) else _implied_ids(store, row, None)
+
+
+def _runs(row: RecordRow) -> bytes:
+    return Columns.FromString(columns).entry_ids if (columns := row_columns(row)) else b""
+
+
+def _implied_ids(store: PartitionStore, row: RecordRow, reader: EngineReader | None) -> range:
     time_ms = store.index.stored_time_ms(row, reader)
     first = store.machine.entries.implied_id(row.base_offset, time_ms)
     return range(first, first + row.record_count)
@@ -72,7 +84,7 @@ def live_ids(store: PartitionStore, first: int, end: int) -> Iterator[tuple[int,
 
 def id_at(store: PartitionStore, offset: int) -> int | None:
     row = store.find(offset)
-    return None if row is None else row_ids(store, row)[offset - row.base_offset]
+    return None if row is None else _searched_ids(store, row)[offset - row.base_offset]
 
 
 def last_live_offset(machine: PartitionMachine, end: int) -> int | None:
@@ -97,41 +109,52 @@ def offset_after(store: PartitionStore, entry_id: int) -> int:
     while low < high:
         live = machine.live_offset(middle)
         row = store.index.find(live) if live < high else None
-        if row is None or not (offsets := live_offsets(machine, row, low, high)):
+        if row is None or (first := machine.live_offset(max(low, row.base_offset))) >= high:
             high = middle
-        else:
-            ids, base = row_ids(store, row), row.base_offset
-            at = bisect_right(offsets, entry_id, key=lambda n: ids[n - base])
-            if 0 < at < len(offsets):
-                return offsets[at]
-            if at:
+        else:  # Within a row, the ids of removed records rise too.
+            place = bisect_right(_searched_ids(store, row), entry_id)
+            higher = machine.live_offset(max(first, row.base_offset + place))
+            if higher >= min(high, row.next_offset):
                 low = row.next_offset
+            elif higher > first:
+                return higher
             else:
-                found, high = offsets[0], min(middle, offsets[0])
+                found, high = first, min(middle, first)
             step *= _GALLOP
         middle = max((low + high) // 2, high - step)
     return found
 
 
-def offsets_of_ids(store: PartitionStore, ids: Iterable[int]) -> list[int | None]:
-    """Returns the offset of each id, or None. Ids in the same batch share one search."""
-    found: list[int | None] = []
-    known: list[int] = []
-    offsets: Sequence[int] = ()
+async def offsets_of_ids(store: PartitionStore, ids: Iterable[int]) -> list[int]:
+    """Returns the offset of each id, or -1. Ids in the same batch share one search."""
+    found: list[int] = []
+    known: PackedRuns | range = range(0)
+    first_id = last_id = base_offset = searches = 0
     for entry_id in ids:
-        if not (known and known[0] <= entry_id <= known[-1]):
-            row = store.find(offset_after(store, entry_id - 1))
-            if row is None:
-                found.append(None)
-                continue
-            offsets, all_ids = (
-                live_offsets(store.machine, row, 0, row.next_offset),
-                row_ids(store, row),
-            )
-            known = [all_ids[offset - row.base_offset] for offset in offsets]
-        at = bisect_left(known, entry_id)
-        found.append(offsets[at] if known[at] == entry_id else None)
+        if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
+            await asyncio.sleep(0)
+            searches = 0
+        offset = (
+            _offset_in(store, known, base_offset, entry_id)
+            if first_id <= entry_id <= last_id
+            else -1
+        )
+        if offset < 0:
+            searches += 1
+            if (row := store.find(offset_after(store, entry_id - 1))) is not None:
+                known, base_offset = _searched_ids(store, row), row.base_offset
+                first_id, last_id = known[0], known[len(known) - 1]
+                offset = _offset_in(store, known, base_offset, entry_id)
+        found.append(offset)
     return found
+
+
+def _offset_in(store: PartitionStore, ids: PackedRuns | range, base: int, entry_id: int) -> int:
+    place = bisect_left(ids, entry_id)
+    is_there = place < len(ids) and ids[place] == entry_id
+    return (
+        base + place if is_there and store.machine.live_offset(base + place) == base + place else -1
+    )
 
 
 def visible_last_id(store: PartitionStore) -> int:

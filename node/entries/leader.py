@@ -9,6 +9,7 @@ from cluster import features
 from cluster.api import NotLeader, Throttled
 from cluster.interfaces import Engine
 from node.entries import index
+from node.entries.batch import pause_if_large
 from node.entries.pages import page_between
 from node.entries.subscribers import add_needed_offset
 from node.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
@@ -34,7 +35,8 @@ from node.partition.entries.ids import (
     unpack_ids,
 )
 from node.produce.service import ProduceService
-from node.records.ingest import ingest
+from node.records.ingest import Ingested, ingest_steps
+from node.records.steps import reporting
 from node.replica import codec
 from node.replica.local import LocalReplica
 from node.replica.store import PartitionStore
@@ -45,7 +47,6 @@ from node.v1 import entries_pb2 as pb
 
 TRANSACTION_WAIT_S = 1.0
 _RETRY_S = 0.25
-_IDS_PER_TURN = 100
 
 
 class _Undecided(Exception):
@@ -150,7 +151,12 @@ class EntryLeader:
         self._router.refuse_if_full(local, disk_full=self._disk.full)
         if self._engine.pressure >= 1.0:
             raise LeaderNotReady("the disk is behind")
-        append, _ = ingest(request.batch, settings_of(topic).limits, has_producer=False)
+        await pause_if_large(size := len(batch := request.batch))
+        ingested: asyncio.Future[Ingested] = loop.create_future()
+        steps = ingest_steps(batch, settings_of(topic).limits, has_producer=False)
+        self._produce.pace(reporting(steps, ingested))
+        append, _ = await ingested
+        await pause_if_large(size)
         for trim in request.change.add.trims:
             _find_trim_offset(store, trim)
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
@@ -170,7 +176,7 @@ class EntryLeader:
             counters.produce_requests += 1
             counters.produce_seconds.observe(loop.time() - begun_at)
             counters.produce_records += stored
-            counters.produce_bytes += len(request.batch) * stored // count
+            counters.produce_bytes += size * stored // count
         return result
 
 
@@ -198,14 +204,10 @@ async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
             is_hiding = machine.stable_offset < machine.entries.added_end
             if is_hiding and max(ids, default=0) > index.visible_last_id(store):
                 raise LeaderNotReady("an open transaction hides the entries to delete")
-            for at in range(0, len(ids), _IDS_PER_TURN):
-                if at:
-                    await asyncio.sleep(0)
-                offsets = index.offsets_of_ids(store, ids[at : at + _IDS_PER_TURN])
-                change.delete.offsets.extend(-1 if one is None else one for one in offsets)
+            change.delete.offsets.extend(await index.offsets_of_ids(store, ids))
         case "remember":
-            (offset,) = index.offsets_of_ids(store, [unpack_id(change.remember.id)])
-            change.remember.offset = -1 if offset is None else offset
+            ids = [unpack_id(change.remember.id)]
+            (change.remember.offset,) = await index.offsets_of_ids(store, ids)
         case "set_id":
             change.set_id.next_offset = end = store.machine.next_offset
             if (offset := index.last_live_offset(store.machine, end)) is not None:

@@ -11,39 +11,50 @@ from node.partition.commands import ADDRESSED
 from node.partition.entries.ids import ID_MAX, pack_runs, unpack_runs
 from node.partition.machine import PartitionMachine
 from node.records.batches import records_of
+from node.records.compression import COMPRESSED
 from node.records.ingest import BYTES_LIMIT
-from node.replica.store import PartitionStore, row_bytes, row_features
+from node.replica.store import PartitionStore, row_features
 from node.storage.record_index import RecordRow
 from node.v1.entries_pb2 import EntryPage
+from node.v1.wire_pb2 import OpaqueRecordBatch
 
 # These bound the time for which one page occupies the event loop.
 _PAGE_BYTES, _PAGE_ENTRIES, _PAGE_ROWS, _OPENED_BYTES = 1 << 20, 2_000, 250, 8 << 20
+_RECORD_COST_BYTES = 200  # Its id and its place cost as much as opening this many bytes.
 
 
 def page_ids(page: EntryPage) -> Sequence[int]:
     return unpack_runs(page.id_runs)
 
 
-def page_at(store: PartitionStore, offsets: Iterable[int]) -> EntryPage:
-    """Returns the entries at these offsets, in this order, and leaves out the removed ones."""
+def page_at(store: PartitionStore, offsets: Iterable[int]) -> tuple[EntryPage, int]:
+    """Returns the entries at the first of these offsets, in this order and without the removed
+    ones, and the number of offsets that the page covers."""
     machine, ids, records = store.machine, list[int](), list[bytes]()
-    base_offset = next_offset = 0
+    base_offset = next_offset = removed = done = rows = opened_bytes = size = 0
     stored: Sequence[bytes] = ()
     stored_ids: Sequence[int] = ()
-    removed = 0
     for offset in offsets:
+        is_open = base_offset <= offset < next_offset
+        if size >= _PAGE_BYTES or (
+            not is_open and (rows >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES)
+        ):
+            break
+        done += 1
         if offset < machine.first_offset:
             continue
-        if not base_offset <= offset < next_offset:
+        if not is_open:
             if (row := store.find(offset)) is None:
                 continue
             base_offset, next_offset = row.base_offset, row.next_offset
-            stored, stored_ids = _records(store, row), row_ids(store, row)
+            (stored, cost), stored_ids = _open(store, row), row_ids(store, row)
             removed = machine.compacted.bits(base_offset, row.record_count)
+            rows, opened_bytes = rows + 1, opened_bytes + cost
         if not (removed and removed >> offset - base_offset & 1):
             ids.append(stored_ids[offset - base_offset])
-            records.append(stored[offset - base_offset])
-    return EntryPage(records=records, id_runs=pack_runs(ids))
+            records.append(record := stored[offset - base_offset])
+            size += len(record)
+    return EntryPage(records=records, id_runs=pack_runs(ids)), done
 
 
 def page_between(
@@ -67,17 +78,13 @@ def page_between(
             continue
         base = row.base_offset
         offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
-        stored, ids = _records(store, row), row_ids(store, row)
+        (stored, cost), ids = _open(store, row), row_ids(store, row)
         records = [stored[offset - base] for offset in offsets]
         if (size := sum(map(len, records))) > room:
             del records[1 + sum(total < room for total in accumulate(map(len, records))) :]
         page.records.extend(records)
         id_runs.append(pack_runs([ids[offset - base] for offset in offsets[: len(records)]]))
-        wanted, room, opened_bytes = (
-            wanted - len(records),
-            room - size,
-            opened_bytes + row_bytes(row),
-        )
+        wanted, room, opened_bytes = (wanted - len(records), room - size, opened_bytes + cost)
         if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
             page.is_full = True
             break
@@ -108,5 +115,10 @@ def _rows_backwards(store: PartitionStore, first: int, end: int) -> Iterator[Rec
         end = row.base_offset
 
 
-def _records(store: PartitionStore, row: RecordRow) -> Sequence[bytes]:
-    return records_of(store.batch(row), uncompressed_bytes_max=BYTES_LIMIT)
+def _open(store: PartitionStore, row: RecordRow) -> tuple[Sequence[bytes], int]:
+    """Returns a row's records, and the cost of opening it as a number of bytes."""
+    batch = store.batch(row)
+    cost = len(batch) + _RECORD_COST_BYTES * row.record_count
+    if row_features(row) & COMPRESSED:
+        cost += OpaqueRecordBatch.FromString(batch).uncompressed_bytes
+    return records_of(batch, uncompressed_bytes_max=BYTES_LIMIT), cost

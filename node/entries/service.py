@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from cluster import features
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
-from node.entries.batch import Added, EntryBatch, NewEntry, added_of
+from node.entries.batch import Added, EntryBatch, NewEntry, added_of, pause_if_large
 from node.entries.leader import EntryLeader
 from node.metadata.partition_router import PartitionRouter
 from node.produce.batch import Budget
@@ -221,7 +221,9 @@ class EntryService:
 
     async def _store(self, group_id: int, waiting: _WaitingBatch) -> None:
         try:
-            result = await self._send(group_id, 0, waiting.batch.request(), waiting.deadline)
+            request = waiting.batch.request()
+            await pause_if_large(waiting.batch.size)
+            result = await self._send(group_id, 0, request, waiting.deadline)
         except asyncio.CancelledError:
             self._finish(waiting, RequestRefused("OUTCOME_UNKNOWN", "the node is shutting down"))
             raise

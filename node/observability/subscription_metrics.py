@@ -18,7 +18,6 @@ from node.metadata.objects.group_records import group_members
 from node.metadata.objects.group_summary import monitored_subscriptions
 from node.metadata.topics.model import SubscriptionKind
 from node.metadata.topics.subscription_settings import queue_settings
-from node.partition.machine import PartitionMachine
 from node.replica.local import LocalReplica
 from node.replica.progress import consumers_of, progress_of
 
@@ -88,7 +87,6 @@ class SubscriptionSums:
         self._places += len(rows)
         if topic is None or self._places > PLACES_MAX:
             return 0
-        machine = local.store.machine
         for row in rows:
             try:
                 told = progress_of(local, row.subscription_id)
@@ -107,7 +105,7 @@ class SubscriptionSums:
             self._oldest_ms[names] = max(self._oldest_ms.get(names, 0), told.oldest_unsettled_ms)
             if local.is_polled(row.subscription_id):
                 self._polled[names] = None
-            count = _consumers(machine, row.subscription_id)
+            count = _consumers(local, row.subscription_id)
             if not count and local.partition == 0:
                 count = len(group_members(self._catalog, topic, row)) or count
             if count is not None:
@@ -147,10 +145,11 @@ class SubscriptionSums:
         yield family
 
 
-def _consumers(machine: PartitionMachine, subscription_id: str) -> int | None:
+def _consumers(local: LocalReplica, subscription_id: str) -> int | None:
     """None of a stream that never had any: its readers keep their positions themselves."""
+    machine = local.store.machine
     if (queue := machine.queues.get(subscription_id)) is not None:
-        return consumers_of(queue)
+        return consumers_of(local, queue)
     position = machine.positions.get(subscription_id)
     if position is None or not (position.generation or position.mark):
         return None

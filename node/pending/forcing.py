@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 
 from node.consume.queue.coverage import PacedFilter, precedes_start
 from node.consume.queue.leader.queue_leader import QueueLeader
@@ -12,7 +11,6 @@ from node.metadata.topics.model import Subscription
 from node.partition.pending.ids import SEQ_MASK, ids_of
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
-from node.replica.store import PartitionStore
 from node.v1 import pending_pb2 as pb
 
 _IDS_PER_TURN = 50
@@ -28,9 +26,10 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
         return
     asked = list(ids_of(request.step.entries))
     covered, batch, bodies = set[int](), -1, list[bytes]()
-    async for entry_id, offset in _offsets(store, sorted(set(asked))):
+    ids = sorted(set(asked))
+    for entry_id, offset in zip(ids, await index.offsets_of_ids(store, ids), strict=True):
         if queue.group is None or queue.group.pending.get(entry_id) is None:
-            if offset is None or (stored := store.find(offset)) is None:
+            if (stored := store.find(offset)) is None:
                 continue
             # A seek can make older records due again.
             is_passed = request.is_confined and queue.settled.holds_all(offset, 1)
@@ -44,15 +43,9 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
                 if await filters.excludes(bodies[offset - batch]):
                     continue
         covered.add(entry_id)
+        if not len(covered) % _IDS_PER_TURN:
+            await asyncio.sleep(0)
     kept = [entry_id for entry_id in asked if entry_id in covered]
     request.step.entries.CopyFrom(
         pb.EntryColumns(ms=[one >> 64 for one in kept], seq=[one & SEQ_MASK for one in kept])
     )
-
-
-async def _offsets(store: PartitionStore, ids: list[int]) -> AsyncIterator[tuple[int, int | None]]:
-    for first in range(0, len(ids), _IDS_PER_TURN):
-        some = ids[first : first + _IDS_PER_TURN]
-        for pair in zip(some, index.offsets_of_ids(store, some), strict=True):
-            yield pair
-        await asyncio.sleep(0)

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+from google.protobuf.empty_pb2 import Empty
+
 from cluster import features
 from cluster.tasks import TaskGroup
 from node.consume.queue.leader.leader_link import FindQueue
@@ -22,7 +24,7 @@ from node.pending.forcing import drop_uncovered
 from node.pending.proposer import StepProposer
 from node.pending.reports import group_info, pending_page
 from node.pending.wakeups import Wakeups, claimable_in_ms, ready_entries
-from node.pending.window import entry_bytes, needs_scheduler
+from node.pending.window import WINDOW_BATCHES, needs_scheduler
 from node.replica.local import LocalReplica
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
@@ -32,7 +34,6 @@ _Step = pb.GroupStep
 _READS = (_Step.KIND_READ_NEW, _Step.KIND_READ_HISTORY, _Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
 _FORCING = (_Step.KIND_CLAIM, _Step.KIND_NACK)
 _PLANS_MAX = 8
-_PAGE_BYTES = 2 << 20
 _SEEN_LOGGED_MS = 10_000  # A read that finds nothing is logged this often for each consumer.
 _LIMITS = {
     "consumers_per_group": (SESSIONS_MAX, "consumers, and each of them has pending entries"),
@@ -66,6 +67,7 @@ class GroupOperations:
         self.query = offer("pending.query", pb.PendingQuery, pb.PendingPage, self._query)
         self.info = offer("pending.info", pb.GroupInfoRequest, pb.GroupInfoResponse, self._info)
         self.locate = offer("pending.locate", pb.GroupStep, pb.GroupStep, self._locate)
+        self.connected = offer("pending.connected", pb.ConnectedConsumers, Empty, self._connected)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
@@ -108,7 +110,13 @@ class GroupOperations:
         if result.is_late:
             raise RequestRefused("OUTCOME_UNKNOWN", "the command arrived too late")
         if step.kind in _READS and not step.just_id:
-            return pb.StepResponse(result=result, bodies=_read(local.store, result.entries.offsets))
+            offsets = result.entries.offsets
+            is_cut = (
+                step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
+            )
+            has_more = is_cut and ready_entries(leader) > 0
+            bodies = _read(local.store, offsets)
+            return pb.StepResponse(result=result, bodies=bodies, has_more=has_more)
         return pb.StepResponse(result=result)
 
     def _submit(
@@ -171,6 +179,10 @@ class GroupOperations:
             del seen[next(iter(seen))]
         return False
 
+    async def _connected(self, local: LocalReplica, request: pb.ConnectedConsumers) -> Empty:
+        local.named_readers.report(request.subscription_id, request.node_id, list(request.names))
+        return Empty()
+
     async def _query(self, local: LocalReplica, request: pb.PendingQuery) -> pb.PendingPage:
         await local.group.read_index()
         leader = await self._leader(local, request.subscription_id)
@@ -220,15 +232,5 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
 
 def _read(store: PartitionStore, offsets: Sequence[int]) -> pb.EntryBodies:
     """Returns as many of the entries as fit into one response, and at least one."""
-    room_bytes, done, batch, size = _PAGE_BYTES, 0, range(0), 0
-    for offset in offsets:
-        if offset not in batch:
-            row = store.find(offset)
-            batch = range(0) if row is None else range(row.base_offset, row.next_offset)
-            size = 0 if row is None else entry_bytes(row)
-        done, room_bytes = done + 1, room_bytes - size
-        if room_bytes <= 0:
-            break
-    while (page := page_at(store, offsets[:done])).ByteSize() > 4 * _PAGE_BYTES and done > 1:
-        done = (done + 3) // 4
+    page, done = page_at(store, offsets)
     return pb.EntryBodies(page=page, done=done)

@@ -14,16 +14,18 @@ from contextlib import suppress
 from cluster.api import NotLeader
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.entries import index
+from node.entries.batch import deleted_at_once
 from node.entries.subscribers import add_needed_offset
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import ChangeGroup, GroupChanged
-from node.partition.pending.ids import NO_OFFSET, id_message, id_of, ids_of
+from node.partition.pending.ids import id_message, id_of, ids_of
 from node.pending.window import needs_scheduler, plan_window, stream_facts
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as pb
 
-STEP_ENTRIES_MAX = 10_000
+READ_ENTRIES_MAX = 10_000  # of one command
+STEP_ENTRIES_MAX = 2_000  # of one log entry, except for new entries, which are handled in runs
 
 _Step = pb.GroupStep
 _Queued = tuple[pb.GroupStep, asyncio.Future[pb.StepResult]]
@@ -69,12 +71,12 @@ class StepProposer:
 
     def _next_batch(self) -> list[_Queued]:
         batch: list[_Queued] = []
-        entries = 0
-        while self._queued and len(batch) < _COMMAND_STEPS_MAX and entries < STEP_ENTRIES_MAX:
+        share, queues = 0.0, len(self._local.store.machine.queues)
+        while self._queued and len(batch) < _COMMAND_STEPS_MAX and share < 1:
             step, future = queued = self._queued.popleft()
             if not future.done():
                 batch.append(queued)
-                entries += step.count + len(step.entries.ms)
+                share += (step.count + len(step.entries.ms)) / entries_max(step, queues)
                 if _sets_last_id(step):  # Later reads need a window at the new position.
                     break
         return batch
@@ -82,6 +84,9 @@ class StepProposer:
     async def _apply(self, steps: list[pb.GroupStep]) -> tuple[pb.StepResult, ...]:
         leader, store = self._leader, self._local.store
         queue, reads = leader.queue, [s for s in steps if s.kind == _Step.KIND_READ_NEW]
+        for step in steps:
+            if step.force and step.entries.ms:
+                step.entries.offsets[:] = await index.offsets_of_ids(store, ids_of(step.entries))
         if reads and needs_scheduler(leader):
             with suppress(TimeoutError):
                 async with asyncio.timeout(_REFRESH_S):
@@ -121,15 +126,21 @@ class StepProposer:
     def _resolve(self, step: pb.GroupStep) -> None:
         """Adds what the machine cannot look up."""
         store = self._local.store
-        if step.force and step.entries.ms:
-            offsets = index.offsets_of_ids(store, ids_of(step.entries))
-            step.entries.offsets[:] = [NO_OFFSET if n is None else n for n in offsets]
         if _sets_last_id(step):
             if not step.HasField("id"):
                 step.id.CopyFrom(id_message(index.visible_last_id(store)))
             step.position = index.offset_after(store, id_of(step.id))
             if step.HasField("entries_read"):
                 step.entries_read = min(step.entries_read, index.facts(store).entries_added)
+
+
+def entries_max(step: pb.GroupStep, queues: int) -> int:
+    """Returns how many entries of such a step fit into one log entry, so that no replica stalls."""
+    if step.kind == _Step.KIND_READ_NEW and not step.HasField("min_idle_ms"):
+        return READ_ENTRIES_MAX
+    if step.kind == _Step.KIND_ACK_DELETE:
+        return deleted_at_once(queues)
+    return STEP_ENTRIES_MAX // 2 if step.kind == _Step.KIND_AUTO_CLAIM else STEP_ENTRIES_MAX
 
 
 def _sets_last_id(step: pb.GroupStep) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from itertools import count
 from typing import NamedTuple
@@ -11,9 +12,13 @@ from cluster.tasks import TaskGroup
 from node.consume.queue.leader.leader_link import FindQueue
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import SubscriptionKind
+from node.partition.pending.ids import ID_MAX, id_message
 from node.pending.blocked import BlockedReaders
 from node.pending.operations import GroupOperations
-from node.pending.proposer import STEP_ENTRIES_MAX
+from node.pending.presence import ConnectedConsumers
+from node.pending.proposer import entries_max
+from node.pending.window import READ_BYTES
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as pb
@@ -22,7 +27,9 @@ from node.v1.entries_pb2 import EntryPage
 REPLY_BYTES_MAX = 32 << 20
 
 _DRAINED_MAX = 10_000
-_DELETED_AT_ONCE_MAX = 1_000
+_READ_NEW, _READ_HISTORY = pb.GroupStep.KIND_READ_NEW, pb.GroupStep.KIND_READ_HISTORY
+_AUTO_CLAIM, _ACK_DELETE = pb.GroupStep.KIND_AUTO_CLAIM, pb.GroupStep.KIND_ACK_DELETE
+_SEARCHES = (_READ_NEW, _READ_HISTORY, _AUTO_CLAIM)
 
 
 class Group(NamedTuple):
@@ -39,6 +46,7 @@ class Outcome(NamedTuple):
     pages: Sequence[EntryPage] = ()
     done: int = 0
     size: int = 0
+    has_more: bool = False  # See StepResponse.
 
 
 class GroupService:
@@ -57,6 +65,7 @@ class GroupService:
         self.access = access
         self._operations = GroupOperations(router, find, tasks)
         self.blocked = BlockedReaders(self._ask_to_read, tasks)
+        self.consumers = ConnectedConsumers(self._report_consumers, tasks)
         self._random = random
         self._caller = 0
         self._sequences = count(1)
@@ -66,12 +75,13 @@ class GroupService:
     async def step(
         self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_confined: bool = False
     ) -> Outcome:
-        """Divides a long list of ids among several log entries, so that no replica stalls.
+        """Divides a step with many entries among several log entries, so that no replica stalls.
 
         A caller that `is_confined` has no right on the topic beyond the subscription.
         """
-        is_deletion = step.kind == pb.GroupStep.KIND_ACK_DELETE
-        size = _DELETED_AT_ONCE_MAX if is_deletion else STEP_ENTRIES_MAX
+        size = entries_max(step, self._queues_beside(group) if step.kind == _ACK_DELETE else 0)
+        if step.kind in _SEARCHES:
+            return await self._search(group, step, size, deadline)
         if len(step.entries.ms) <= size:
             return await self._step(group, step, deadline, is_confined)
         whole, part = Outcome(pb.StepResult()), pb.GroupStep()
@@ -89,6 +99,32 @@ class GroupService:
             if whole.size >= REPLY_BYTES_MAX:
                 break
         return whole
+
+    def _queues_beside(self, group: Group) -> int:
+        catalog = self.router.catalog
+        row = catalog.subscription_by_id(group.subscription_id)
+        return 0 if row is None else catalog.count_subscriptions(SubscriptionKind.QUEUE, row.topic)
+
+    async def _search(
+        self, group: Group, step: pb.GroupStep, size: int, deadline: Deadline
+    ) -> Outcome:
+        """Runs a step that finds up to `count` entries itself, at most `size` at a time."""
+        part, left, whole = pb.GroupStep(), step.count, None
+        part.CopyFrom(step)
+        while True:
+            part.count = min(left, size)
+            try:
+                found = await self._step(group, part, deadline, False)
+            except RequestRefused as refused:
+                if whole is None or not refused.error.outcome_known:
+                    raise
+                return whole
+            whole = found if whole is None else _joined(whole, found)
+            # XAUTOCLAIM also uses up its count by examining entries.
+            left -= part.count if step.kind == _AUTO_CLAIM else len(found.result.entries.ms)
+            bytes_max = READ_BYTES if step.kind == _READ_NEW else REPLY_BYTES_MAX
+            if not left or whole.size >= bytes_max or not _continue_after(part, found):
+                return whole
 
     async def _step(
         self, group: Group, step: pb.GroupStep, deadline: Deadline, is_confined: bool
@@ -116,6 +152,7 @@ class GroupService:
         )
         size = answer.bodies.page.ByteSize()
         while done < len(offsets) and size < REPLY_BYTES_MAX:
+            await asyncio.sleep(0)  # A leader in this process answers without waiting.
             rest = pb.EntryColumns(offsets=offsets[done:])
             try:
                 more = await self.router.ask(
@@ -126,7 +163,7 @@ class GroupService:
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
             done, size = done + more.done, size + more.page.ByteSize()
-        return Outcome(answer.result, pages, done, size)
+        return Outcome(answer.result, pages, done, size, answer.has_more)
 
     async def read_new(
         self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_woken: bool = False
@@ -157,6 +194,12 @@ class GroupService:
             await self.router.ask(group_id, self._operations.wait, request, deadline)
         ).should_read
 
+    async def _report_consumers(self, group: Group, names: Sequence[bytes]) -> None:
+        report = pb.ConnectedConsumers(
+            subscription_id=group.subscription_id, node_id=self.router.node_id, names=names
+        )
+        await self.router.ask(group.group_id, self._operations.connected, report, Deadline(HOLD_S))
+
     async def query(
         self, group: Group, query: pb.PendingQuery, deadline: Deadline
     ) -> pb.PendingPage:
@@ -173,8 +216,26 @@ class GroupService:
         return await self.router.ask(group_id, self._operations.locate, step, deadline)
 
 
+def _continue_after(step: pb.GroupStep, found: Outcome) -> bool:
+    """Makes the step continue its search, or returns False if that has ended."""
+    entries = found.result.entries
+    if step.kind == _AUTO_CLAIM:
+        step.id.CopyFrom(found.result.next)
+        return found.result.HasField("next")
+    is_full = len(entries.ms) == step.count
+    if step.kind == _READ_HISTORY:
+        if not is_full or (last_id := entries.ms[-1] << 64 | entries.seq[-1]) == ID_MAX:
+            return False
+        step.id.CopyFrom(id_message(last_id + 1))
+        return True
+    # A second claim could take the entries that this read has just delivered.
+    step.ClearField("min_idle_ms")
+    return len(found.result.idle_ms) < step.count and (is_full or found.has_more)
+
+
 def _joined(earlier: Outcome, later: Outcome) -> Outcome:
     result, total = earlier.result, earlier.result.count + later.result.count
+    result.ClearField("next")
     result.MergeFrom(later.result)
     result.count = total
     pages = [*earlier.pages, *later.pages]

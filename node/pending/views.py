@@ -18,6 +18,7 @@ from node.partition.queue import Queue
 from node.partition.queue_rows import Lease
 from node.pending.proposer import STEP_ENTRIES_MAX
 from node.pending.service import Group, GroupService
+from node.replica.local import LocalReplica
 from node.rpc.call import HOLD_S, Deadline
 from node.v1 import pending_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -40,14 +41,16 @@ def consumer_of(queue: Queue, session_id: str) -> Consumer | None:
     )
 
 
-def sessions(queue: Queue, partition: int, now_ms: int) -> Iterator[pb.SessionInfo]:
+def sessions(local: LocalReplica, queue: Queue) -> Iterator[pb.SessionInfo]:
     if (group := queue.group) is not None:
+        nodes, now_ms = local.named_readers.nodes(queue), local.store.stamp().wall_time_ms
         for one in group.consumers:
             session_id = session_id_of(one.name)
             yield pb.SessionInfo(
                 session_id=session_id,
                 consumer_name=session_id.removeprefix(SESSION_PREFIX),
-                partitions=[partition],
+                node_id=nodes.get(one.name, 0),
+                partitions=[local.partition],
                 leased_records=group.pending.by_consumer.get(one.number, 0),
                 silent_ms=max(0, now_ms - one.seen_at_ms),
             )

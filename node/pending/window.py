@@ -17,7 +17,9 @@ from node.replica.store import PartitionStore, row_bytes, row_features
 from node.storage.record_index import RecordRow
 from node.v1 import pending_pb2 as pb
 
-_WINDOW_BYTES = 8 << 20
+READ_BYTES = 8 << 20
+WINDOW_BATCHES = 500
+_WAITING_MAX = 1_000
 _COMPRESSION_RATIO = 8  # an estimate
 
 
@@ -32,7 +34,7 @@ def stream_facts(store: PartitionStore) -> pb.StreamFacts:
     )
 
 
-def entry_bytes(row: RecordRow) -> int:
+def _entry_bytes(row: RecordRow) -> int:
     """Estimates the size of one entry of a batch."""
     ratio = _COMPRESSION_RATIO if row_features(row) & COMPRESSED else 1
     return 1 + ratio * row_bytes(row) // row.record_count
@@ -50,14 +52,14 @@ def needs_scheduler(leader: QueueLeader) -> bool:
 def plan_window(leader: QueueLeader, count: int, window: pb.ReadWindow) -> None:
     """Fills the window with up to `count` entries: ready waiting ones, and then new ones."""
     window.seeks = leader.queue.seeks
-    room_bytes = _add_waiting(leader, count, window)
+    room_bytes = _add_waiting(leader, min(count, _WAITING_MAX), window)
     if room_bytes > 0:
         window.is_complete = _add_fresh(leader, count - len(window.rows), room_bytes, window)
 
 
 def _add_waiting(leader: QueueLeader, count: int, window: pb.ReadWindow) -> int:
     """Returns how many bytes are left for other entries."""
-    room_bytes, backlog, reader = _WINDOW_BYTES, leader.scheduler.backlog, leader.reader
+    room_bytes, backlog, reader = READ_BYTES, leader.scheduler.backlog, leader.reader
     ready = [
         (-row.history.priority, row.base_offset + first_bit(bits), row_id, row.base_offset, bits)
         for rows in ((backlog.ready, backlog.suspects) if leader.queue.waiting else ())
@@ -70,7 +72,7 @@ def _add_waiting(leader: QueueLeader, count: int, window: pb.ReadWindow) -> int:
             for offset in offsets_of(base_offset, share):
                 add_entry(window.waiting, ids[offset - stored.base_offset], offset)
                 window.rows.append(row_id)
-                room_bytes -= entry_bytes(stored)
+                room_bytes -= _entry_bytes(stored)
                 if len(window.rows) == count or room_bytes <= 0:
                     return 0
     return room_bytes
@@ -83,9 +85,10 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
     last_id = None if queue.group is None else queue.group.last_id
     offsets: list[int] = []
     ids: list[int] = []
-    rows = leader.reader.scan(first)
+    rows, batches = leader.reader.scan(first), 0
     while (row := next(rows, None)) is not None:
-        if len(offsets) == count or room_bytes <= 0:
+        batches += bool(offsets)
+        if len(offsets) == count or room_bytes <= 0 or batches == WINDOW_BATCHES:
             is_complete = False
             break
         known, base = index.row_ids(store, row), row.base_offset
@@ -98,10 +101,10 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
         if needs_classification(row_features(row), settings):
             is_complete = False
             break
-        taken = live[: min(count - len(offsets), 1 + room_bytes // entry_bytes(row))]
+        taken = live[: min(count - len(offsets), 1 + room_bytes // _entry_bytes(row))]
         offsets += taken
         ids += [known[offset - base] for offset in taken]
-        room_bytes -= len(taken) * entry_bytes(row)
+        room_bytes -= len(taken) * _entry_bytes(row)
         if len(taken) < len(live):
             is_complete = False
             break

@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import CorruptEntry, CorruptRow, Engine, StorageError, WriteBatch
+from node.replica.named_readers import NamedReaders
 from node.replica.store import PartitionStore
 from node.storage import keys
 from node.storage.checkpoints import CheckpointStore
@@ -53,6 +54,7 @@ class LocalReplica:
     partition: int
     moved_index: int = 0
     letters_held_until: float = 0.0  # loop time; until then a backup keeps dead letters out
+    named_readers: NamedReaders = field(default_factory=NamedReaders)
     _pulled_at: dict[str, float] = field(default_factory=dict)  # loop time, by subscription id
 
     @property

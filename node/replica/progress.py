@@ -32,12 +32,10 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
     )
 
 
-def consumers_of(queue: Queue) -> int:
-    """Counts the sessions of a queue, named consumers, and each consumer of a shared session."""
+def consumers_of(local: LocalReplica, queue: Queue) -> int:
+    """Counts sessions, each consumer of a shared session, and connected named consumers."""
     further = sum(max(0, presence.consumers - 1) for presence in queue.presence.values())
-    return (
-        len(queue.sessions) + further + (0 if queue.group is None else len(queue.group.consumers))
-    )
+    return len(queue.sessions) + further + len(local.named_readers.nodes(queue))
 
 
 def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:

@@ -49,7 +49,8 @@ def parse_all(pieces: list[bytes]) -> tuple[list[list[bytes]], str]:
     try:
         for piece in pieces:
             parser.feed(piece)
-            while parser.parse(is_trusted=True):
+            while parser.parse(is_trusted=True) or parser.has_used_turn:
+                parser.begin_turn()
                 commands += parser.ready
                 parser.ready.clear()
     except ProtocolError as error:

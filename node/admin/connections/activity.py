@@ -79,6 +79,7 @@ class ClientActivity:
     __slots__ = (
         "delivered",
         "groups",
+        "is_closed",
         "leases",
         "library",
         "name",
@@ -92,6 +93,7 @@ class ClientActivity:
 
     def __init__(self) -> None:
         self.user = self.name = self.library = ""
+        self.is_closed = False  # Only the Redis adapter needs and sets this.
         self.published = self.delivered = 0
         self.received_bytes = self.sent_bytes = 0
         self.streams: dict[OpenStream, None] = {}

@@ -7,6 +7,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 
 from node.admin.connections.model import PROTOCOLS, ConsumerState, LiveConnection
 from node.metadata.catalog import TopicCatalog
+from node.metadata.objects.group_records import active_group
 from node.metadata.partition_router import full_name
 from node.rpc.errors import bad_request
 from quorumq.v1 import connections_pb2 as pb
@@ -76,8 +77,11 @@ class Selection:
         )
 
     def _is_group_of_topic(self, one: ConsumerState) -> bool:
-        topic = self._catalog.topic_by_name(self._topic) if one.group else None
-        return bool(topic and self._catalog.subscription_by_name(topic.number, one.subscription))
+        """A queue or a Redis group may have the name of a Kafka group that reads other topics."""
+        if not one.group or (topic := self._catalog.topic_by_name(self._topic)) is None:
+            return False
+        row = self._catalog.subscription_by_name(topic.number, one.subscription)
+        return row is not None and active_group(self._catalog, topic, row) is not None
 
     def _occurs_in(self, *names: str) -> bool:
         return self._text in "\0".join(names).casefold()

@@ -6,8 +6,11 @@ An id is the integer `milliseconds << 64 | sequence`. A run is a range of consec
 from __future__ import annotations
 
 import struct
+from array import array
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
+from itertools import accumulate
 
 SEQUENCE_MAX = (1 << 64) - 1
 ID_MAX = (1 << 128) - 1
@@ -84,6 +87,24 @@ def pack_runs(ids: Iterable[int]) -> bytes:
 def unpack_runs(data: bytes) -> Sequence[int]:
     runs = [range(first := ms << 64 | n, first + count) for ms, n, count in _RUN.iter_unpack(data)]
     return runs[0] if len(runs) == 1 else [entry_id for run in runs for entry_id in run]
+
+
+class PackedRuns:
+    """Gives a search the ids of runs by their places, without unpacking them all."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        counts = array("I", data)[_RUN.size // 4 - 1 :: _RUN.size // 4]
+        counts.byteswap()
+        self._starts = list(accumulate(counts, initial=0))
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __getitem__(self, place: int) -> int:
+        run = bisect_right(self._starts, place) - 1
+        first = unpack_id(self._data[run * _RUN.size : run * _RUN.size + ID_BYTES])
+        return first + place - self._starts[run]
 
 
 def automatic_id(last_id: int, now_ms: int) -> int:

@@ -8,7 +8,6 @@ from node.v1 import pending_pb2 as pb
 
 SEQ_MASK = (1 << 64) - 1
 ID_MAX = (1 << 128) - 1
-NO_OFFSET = -1
 
 
 def id_of(message: pb.PendingId) -> int:

@@ -23,7 +23,8 @@ def referenced_bits(queues: Iterable[Queue], base: int, count: int) -> int:
     bits = 0
     for queue in queues:
         bits |= queue.needed(base, run_bits(0, count))
-        if queue.group is not None:
+        # An entry that holds its record is among the needed ones.
+        if queue.group is not None and queue.group.pending.held < queue.group.pending.count:
             bits |= queue.group.pending.bits(base, count)
     return bits
 

@@ -7,6 +7,7 @@ the outcome, so it is counted once.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from node.partition.pending.group import PENDING_LEASE_ID
 from node.partition.queue import Queue
@@ -16,32 +17,38 @@ from node.partition.queue_turn import QueueAcks
 def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, int] | None:
     """Returns, twice, an offset that is not pending or belongs to another transaction."""
     group = queue.group
-    for offset in _offsets(acks):
-        if group is None or group.pending.at_offset(offset) is None:
-            return offset, offset
-        if group.staged.get(offset, transaction) != transaction:
-            return offset, offset
+    for run in _runs(acks):
+        if group is None:
+            return run[0], run[0]
+        is_pending = len(run) > 1 and group.pending.count_between(run.start, run.stop) == len(run)
+        for offset in run:
+            if not is_pending and group.pending.at_offset(offset) is None:
+                return offset, offset
+            if group.staged.get(offset, transaction) != transaction:
+                return offset, offset
     return None
 
 
 def prepare(queue: Queue, transaction: int, acks: QueueAcks) -> None:
     if queue.group is not None:
-        queue.group.staged.update((offset, transaction) for offset in _offsets(acks))
+        queue.group.staged.update(dict.fromkeys(chain.from_iterable(_runs(acks)), transaction))
         queue.has_changed = True
 
 
 def end(queue: Queue, transaction: int, *, is_committed: bool) -> None:
     if (group := queue.group) is None:
         return
-    for offset in [offset for offset, owner in group.staged.items() if owner == transaction]:
+    offsets = sorted([offset for offset, owner in group.staged.items() if owner == transaction])
+    for offset in offsets:
         del group.staged[offset]
+    if offsets:
         queue.has_changed = True
-        if is_committed and group.pending.remove_range(offset, offset + 1):
-            queue.count_acknowledged(1)
+        if is_committed:
+            queue.count_acknowledged(group.pending.remove_offsets(offsets))
 
 
-def _offsets(acks: QueueAcks) -> Iterator[int]:
+def _runs(acks: QueueAcks) -> Iterator[range]:
     numbers = iter(acks.acknowledged)
     for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
-        if lease_id == PENDING_LEASE_ID:
-            yield from range(first, first + count)
+        if lease_id == PENDING_LEASE_ID and count:
+            yield range(first, first + count)

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import compress
+from operator import itemgetter
 
 from node.partition.offset_bits import SettledOffsets, bits_at
 from node.partition.pending.chunk import CHUNK_OFFSETS, Chunk, Pending
@@ -20,6 +21,7 @@ from node.partition.pending.ids import ID_MAX
 from node.partition.state import FrozenSegment
 
 ANY_STAMP = 1 << 63
+_SINGLE_REMOVALS_MAX = 32  # From so many in a chunk on, rewriting it is cheaper.
 
 
 class PendingTable:
@@ -87,6 +89,10 @@ class PendingTable:
             for offset in self._chunks[key].offsets[first:end]
         ]
         return bits_at(places, count) if places else 0
+
+    def count_between(self, first: int, end: int) -> int:
+        """Returns the number of entries with first <= offset < end."""
+        return sum(stop - begin for _, begin, stop in self._slices(first, end))
 
     def _key_place(self, entry_id: int) -> int:
         return bisect_left(self._keys, entry_id, key=lambda key: self._chunks[key].last_id)
@@ -174,17 +180,25 @@ class PendingTable:
             self._remove(*found)
         return before - self.count
 
+    def remove_offsets(self, offsets: Sequence[int]) -> int:
+        """Removes those of the sorted offsets that are pending, and returns their number."""
+        before, done = self.count, 0
+        while done < len(offsets):
+            key = offsets[done] // CHUNK_OFFSETS
+            end = bisect_left(offsets, (key + 1) * CHUNK_OFFSETS, done)
+            if end - done < _SINGLE_REMOVALS_MAX:
+                for offset in offsets[done:end]:
+                    self.remove_range(offset, offset + 1)
+            elif (chunk := self._chunks.get(key)) is not None:
+                self._remove_marked(
+                    key, list(map(set(offsets[done:end]).__contains__, chunk.offsets))
+                )
+            done = end
+        return before - self.count
+
     def remove_consumer(self, consumer: int) -> None:
         for key in [key for key in self._keys if consumer in self._chunks[key].owners]:
-            consumers = self._chunks[key].consumers
-            end = len(consumers)
-            while end:
-                first = end
-                while first and consumers[first - 1] == consumer:
-                    first -= 1
-                if first < end:
-                    self._remove(key, first, end)
-                end = max(0, first - 1)
+            self._remove_marked(key, list(map(consumer.__eq__, self._chunks[key].consumers)))
 
     def let_go(self, first: int, end: int) -> None:
         """Keeps the entries with first <= offset < end pending, but without their records."""
@@ -229,6 +243,18 @@ class PendingTable:
         chunk.delete(first, end)
         if not chunk:
             del self._chunks[key], self._keys[bisect_left(self._keys, key)]
+
+    def _remove_marked(self, key: int, marks: list[bool]) -> None:
+        """Moves the marked entries to the end of their chunk, and removes them as one slice."""
+        chunk, kept = self._chunks[key], marks.count(False)
+        if kept == len(marks):
+            return
+        if kept:
+            reorder = itemgetter(*sorted(range(len(marks)), key=marks.__getitem__))
+            for column in chunk.columns:
+                if column != column[:1] * len(column):
+                    column[:] = array(column.typecode, reorder(column))
+        self._remove(key, kept, len(marks))
 
     def _tally_all(self, consumers: array[int], sign: int) -> None:
         if consumers == consumers[:1] * len(consumers):

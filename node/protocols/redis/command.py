@@ -6,11 +6,14 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from node.protocols.redis.handlers import CommandError, Reply
+from node.protocols.redis.handlers import OPTIONS_MAX, CommandError, Reply, check_options
 from node.protocols.redis.other_commands import refusal_of
 from node.protocols.redis.replies import quoted, status
 
 ALL_KEYS = (1, -1)
+KEYS_PER_COMMAND_MAX = 10_000  # A cluster has no more topics than this.
+# These check their options themselves, because they also have any number of fields or ids.
+_WITH_LISTS = ("xadd", "xdel", "xdelex", "xack", "xackdel", "xnack", "xclaim")
 
 
 class Command:
@@ -67,6 +70,11 @@ def find_command(table: Mapping[bytes, Command], request: Sequence[bytes]) -> Co
         command = subcommand
     if len(request) != command.arity and not 0 < -command.arity <= len(request):
         raise wrong_arity(command.name)
+    if len(request) > OPTIONS_MAX and command.name not in _WITH_LISTS:
+        if command.keys != ALL_KEYS:
+            check_options(len(request) - 1)
+        elif len(request) - 1 > KEYS_PER_COMMAND_MAX:
+            raise CommandError(f"ERR a command may name {KEYS_PER_COMMAND_MAX} keys at most")
     return command
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from node.auth.credentials import Credentials
@@ -100,6 +100,7 @@ class RedisConnection(ClientConnection):
 
     def on_lost(self) -> None:
         del self.session.shared.sessions[self.session]
+        self.activity.is_closed = True
         self.login.end()
         self.intake.stop_pausing()
         self.advance()  # A client that wants no replies may close after its last command.
@@ -151,14 +152,18 @@ class RedisConnection(ClientConnection):
     def _start_commands(self) -> bool:
         """Returns whether input has to wait."""
         ready, started = self._commands.ready, 0
+        self._commands.begin_turn()
         while started < _COMMANDS_PER_TURN:
             if self._is_exclusive or not (self.output.has_room or self._may_add_output()):
                 return True
             try:
-                if not (ready or self._commands.parse(is_trusted=self.login.is_trusted)):
-                    return False
+                has_command = ready or self._commands.parse(is_trusted=self.login.is_trusted)
             except ProtocolError as error:
                 self._fail(error)
+                return False
+            if self._commands.has_used_turn:
+                break
+            if not has_command:
                 return False
             if len(ready) > 1 and (count := self._start_run()):
                 started += count
@@ -363,11 +368,11 @@ class RedisConnection(ClientConnection):
                 parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
             else:
                 self._count_error(reply)
-                parts.append(encode(reply, self.session.version))
+                parts += encode(reply, self.session.version)
         if parts:
             requests = self._counted.requests
-            requests[label] = requests.get(label, 0) + len(parts)
-            self._write(b"".join(parts))
+            requests[label] = requests.get(label, 0) + len(finished)
+            self._write(parts)
         if replies:
             replies[0].add_done_callback(self._send_finished)
         else:
@@ -387,8 +392,8 @@ class RedisConnection(ClientConnection):
             code, errors = error_text(reply).partition(" ")[0], self._counted.errors
             errors[code] = errors.get(code, 0) + 1
 
-    def _write(self, data: bytes) -> None:
-        self.output.send(data)
+    def _write(self, parts: Sequence[bytes]) -> None:
+        self.output.send(b"".join(parts))
         if self.output.is_paused:  # The transport's buffer must show the whole backlog.
             self.output.flush()
 

@@ -11,6 +11,8 @@ from node.auth.options import AuthMode
 from node.protocols.connection.login import credentials_of
 from node.protocols.redis.command import Command, wrong_arity
 from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
+from node.protocols.redis.pacing import mapped
+from node.protocols.redis.parser import LINE_BYTES_MAX
 from node.protocols.redis.replies import Text, quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
 from node.protocols.redis.transactions import forget_queued
@@ -143,6 +145,7 @@ def _set_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 def _printable(text: bytes, what: str) -> str:
+    text = text[:LINE_BYTES_MAX]  # Far less is kept.
     if not _PRINTABLE.fullmatch(text):
         raise CommandError(f"ERR {what} {_SPECIAL}")
     return client_text(text.decode())
@@ -155,7 +158,7 @@ def _switch(_session: ClientSession, args: Sequence[bytes]) -> Reply:
     return OK
 
 
-def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
+async def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
     """Shows only the caller's own connections, because seeing others needs a cluster right."""
     user = session.client.login.context.principal.name
     found = [
@@ -172,7 +175,7 @@ def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
         found = [one for one in found if one.client_id in ids]
     elif args:
         raise CommandError(SYNTAX)
-    return Text("".join(map(_description, found)))
+    return Text("".join(await session.api.work.run(mapped(_description, found, 10))))
 
 
 def _description(session: ClientSession) -> str:

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from itertools import chain
 
-from node.api.stream_entries import SEQUENCE_MAX, Added, Addition, EntryWriter, NewEntry, Outcomes
-from node.protocols.redis.entry_fields import records_of
-from node.protocols.redis.entry_ids import format_ids
-from node.protocols.redis.entry_options import parse_xadd
-from node.protocols.redis.handlers import CommandError, Reply, Session, is_missing
+from node.api.stream_entries import (
+    SEQUENCE_MAX,
+    Added,
+    Addition,
+    AdmittedEntries,
+    NewEntry,
+    Outcomes,
+)
+from node.api.work import Steps
+from node.protocols.redis.entry_fields import record_of, records_of
+from node.protocols.redis.entry_ids import ID_US, format_ids
+from node.protocols.redis.entry_options import Xadd, is_plain, is_small, parse_xadd
+from node.protocols.redis.handlers import OPTIONS_MAX, CommandError, Reply, Session, is_missing
+from node.protocols.redis.pacing import finished, mapped, weighed
 from node.rpc.errors import RequestRefused
 from quorumq.v1.messaging_pb2 import AckRequest
 
 _WRITERS_MAX = 256
+_KEYS_PER_TURN = 16
 _FAILURES = {
     Addition.TOO_SMALL: (
         "ERR The ID specified in XADD is equal or smaller than the target stream top item"
@@ -53,20 +64,24 @@ def start_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]
     """Queues the entry behind the earlier ones of its stream, or returns None if it needs
     `queue_xadd`. The future's result is the reply, which may be an error. Raises CommandError."""
     writer = session.writers.get(args[0])
-    return None if writer is None else writer.offer(parse_xadd(args)[0], _only_reply)
+    if writer is None or not is_small(args):
+        return None
+    if is_plain(args):
+        return writer.offer(NewEntry(record_of(args[2:])), _only_reply)
+    return writer.offer(finished(parse_xadd(args).completed(writer.record_bytes_max)), _only_reply)
 
 
 async def queue_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]:
     """Does the same for any XADD. No later command of the connection may start meanwhile."""
-    key, (entry, creates) = args[0], parse_xadd(args)
+    key, wanted = args[0], parse_xadd(args)
     if len(session.writers) >= _WRITERS_MAX:
         session.writers.clear()
-    if (writer := await _open(session, key, [entry], creates=creates)) is None:
+    if (opened := await _open(session, key, [wanted], creates=wanted.creates)) is None:
         missing: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         missing.set_result(None)
         return missing
-    session.writers[key] = writer
-    return writer.queue(entry, _only_reply)
+    session.writers[key] = opened.writer
+    return opened.writer.queue(opened.entries[0], _only_reply)
 
 
 async def xadd(session: Session, args: Sequence[bytes]) -> Reply:
@@ -80,46 +95,72 @@ async def add_atomically(
 
     As in Redis, one with bad arguments or a low id fails alone. Raises RequestRefused.
     """
+    work = session.api.work
     replies: list[Reply] = [None] * len(commands)
-    by_key: dict[bytes, list[tuple[int, NewEntry, bool]]] = {}
-    for place, args in enumerate(commands):
+    by_key: dict[bytes, tuple[list[int], list[Xadd]]] = {}
+
+    def parse(place: int) -> None:
         try:
-            parsed = parse_xadd(args)
+            parsed = parse_xadd(args := commands[place])
         except CommandError as error:
-            replies[place] = error
+            replies[place] = error.with_traceback(None)
         else:
-            by_key.setdefault(args[0], []).append((place, *parsed))
-    additions: list[tuple[EntryWriter, list[NewEntry]]] = []
-    places: list[int] = []
-    for key, wanted in by_key.items():
-        writer = await _open(session, key, [one[1] for one in wanted], creates=wanted[0][2])
-        if writer is None and (first := next((n for n, one in enumerate(wanted) if one[2]), 0)):
-            del wanted[:first]  # These had NOMKSTREAM, and came before the creation.
-            writer = await _open(session, key, [one[1] for one in wanted], creates=True)
-        if writer is not None:
-            additions.append((writer, [one[1] for one in wanted]))
-            places += (one[0] for one in wanted)
+            places, wanted = by_key.setdefault(args[0], ([], []))
+            places.append(place)
+            wanted.append(parsed)
+
+    await work.run(
+        weighed(parse, range(len(commands)), lambda n: 3 + min(len(commands[n]), OPTIONS_MAX))
+    )
+    additions: list[AdmittedEntries] = []
+    added_places: list[int] = []
+    for key, (places, wanted) in by_key.items():
+        opened = await _open(session, key, wanted, creates=wanted[0].creates)
+        if opened is None and (first := next((n for n, x in enumerate(wanted) if x.creates), 0)):
+            del wanted[:first], places[:first]  # These had NOMKSTREAM, and preceded the creation.
+            opened = await _open(session, key, wanted, creates=True)
+        if opened is not None:
+            additions.append(opened)
+            added_places += places
+        if len(by_key) > _KEYS_PER_TURN:
+            await asyncio.sleep(0)
     if additions or acks:
         api, context = session.api, session.new_context()
         added = await api.stream_entries.add_atomically(additions, acks, api.transactions, context)
-        for place, outcome in zip(places, (one for some in added for one in some), strict=True):
-            replies[place] = _reply(outcome)
+        outcomes = await work.run(mapped(_reply, chain.from_iterable(added), ID_US))
+        for place, outcome in zip(added_places, outcomes, strict=True):
+            replies[place] = outcome
     return replies
 
 
 async def _open(
-    session: Session, key: bytes, entries: Sequence[NewEntry], *, creates: bool
-) -> EntryWriter | None:
-    api = session.api.stream_entries
+    session: Session, key: bytes, wanted: Sequence[Xadd], *, creates: bool
+) -> AdmittedEntries | None:
+    def complete(bytes_max: int) -> Awaitable[list[NewEntry]]:
+        return session.api.work.run(_completed(wanted, bytes_max))
+
+    api, drafts = session.api.stream_entries, [one.entry for one in wanted]
     try:
-        return await api.open_writer(*session.stream(key), entries, session.new_context())
+        return await api.open_writer(*session.stream(key), drafts, complete, session.new_context())
     except RequestRefused as refused:
         if not is_missing(refused):
             raise
     if not creates:
         return None
     await session.create_stream(key)
-    return await api.open_writer(*session.stream(key), entries, session.new_context())
+    return await api.open_writer(*session.stream(key), drafts, complete, session.new_context())
+
+
+def _completed(wanted: Sequence[Xadd], bytes_max: int) -> Steps[list[NewEntry]]:
+    """Ends with the first entry that is too large, because that refuses them all."""
+    entries: list[NewEntry] = []
+    for one in wanted:
+        if entries:
+            yield 5 + min(len(one.fields), OPTIONS_MAX) + len(entries[-1].record) // 200
+        entries.append((yield from one.completed(bytes_max)))
+        if len(entries[-1].record) > bytes_max:
+            break
+    return entries
 
 
 def _run_replies(outcomes: Outcomes) -> Reply:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.api.stream_entries import Deletion, RefPolicy, pack_id
-from node.protocols.redis.entry_ids import parse_id
+from node.api.work import Steps
+from node.protocols.redis.entry_ids import ID_US, parse_id
 from node.protocols.redis.entry_options import POLICIES, digests, parse_xtrim
 from node.protocols.redis.entry_reading import describe
 from node.protocols.redis.handlers import (
@@ -15,15 +16,19 @@ from node.protocols.redis.handlers import (
     CommandError,
     Reply,
     Session,
+    check_options,
     is_missing,
     parse_integer,
 )
+from node.protocols.redis.pacing import mapped, slices
 from node.rpc.errors import RequestRefused
 from node.v1 import entries_pb2 as pb
 
-DELETED_AT_ONCE_MAX = 1_000  # A command with more ids takes several log entries.
-
-_DELETION_CODES = {Deletion.NOT_FOUND: -1, Deletion.DELETED: 1, Deletion.REFERENCED: 2}
+_DELETION_CODES: dict[int, int] = {
+    Deletion.NOT_FOUND: -1,
+    Deletion.DELETED: 1,
+    Deletion.REFERENCED: 2,
+}
 _SETTINGS = {
     b"IDMP-DURATION": ("duration_s", 86_400, "seconds"),
     b"IDMP-MAXSIZE": ("size_max", 10_000, "entries"),
@@ -53,7 +58,8 @@ async def xdel(session: Session, args: Sequence[bytes]) -> Reply:
 
 async def xdelex(session: Session, args: Sequence[bytes]) -> Reply:
     policy, ids = parse_deletion(args[1:])
-    return [_DELETION_CODES[one] for one in await _delete(session, args[0], ids, policy)]
+    outcomes = await _delete(session, args[0], ids, policy)
+    return await session.api.work.run(mapped(_DELETION_CODES.__getitem__, outcomes, 1))
 
 
 def parse_deletion(args: Sequence[bytes]) -> tuple[RefPolicy, Sequence[bytes]]:
@@ -62,6 +68,7 @@ def parse_deletion(args: Sequence[bytes]) -> tuple[RefPolicy, Sequence[bytes]]:
     ids: Sequence[bytes] = ()
     at = 0
     while at < len(args):
+        check_options(at - len(ids))
         word, at = args[at].lower(), at + 1
         if word in POLICIES and policy is None:
             policy = POLICIES[word]
@@ -114,7 +121,8 @@ async def xidmprecord(session: Session, args: Sequence[bytes]) -> Reply:
         if await describe(session, key) is None:
             raise CommandError(NO_SUCH_KEY)
         raise CommandError(f"ERR {'idempotent' if producer else 'producer'} ID must be non-empty")
-    entry = pb.IdempotentEntry(digests=digests(producer, message), id=pack_id(entry_id))
+    names = await session.api.work.run(digests(producer, message))
+    entry = pb.IdempotentEntry(digests=names, id=pack_id(entry_id))
     return await _confirm(session, key, pb.EntryChange(remember=entry))
 
 
@@ -137,20 +145,32 @@ def _parse_settings(args: Sequence[bytes]) -> pb.IdempotenceSettings:
 
 async def _delete(
     session: Session, key: bytes, texts: Sequence[bytes], policy: RefPolicy
-) -> list[Deletion]:
+) -> bytearray:
+    """Returns a Deletion for each id."""
+    size = session.api.stream_entries.deleted_at_once(session.stream(key)[0])
     try:
-        ids = [pack_id(parse_id(text)) for text in texts]
+        packed = await session.api.work.run(_packed_ids(texts, size))
     except CommandError:
         if await describe(session, key) is not None:  # Redis looks for the key first.
             raise
-        ids = []
-    outcomes: list[Deletion] = []
-    for at in range(0, len(ids), DELETED_AT_ONCE_MAX):
-        some = pb.EntryDeletions(ids=b"".join(ids[at : at + DELETED_AT_ONCE_MAX]), policy=policy)
+        packed = []
+    outcomes = bytearray()
+    for ids in packed:
+        some = pb.EntryDeletions(ids=ids, policy=policy)
         if (result := await _change(session, key, pb.EntryChange(delete=some))) is None:
             break
-        outcomes += map(Deletion, result.outcomes)
-    return outcomes + [Deletion.NOT_FOUND] * (len(texts) - len(outcomes))
+        outcomes += result.outcomes
+    return outcomes.ljust(len(texts), bytes([Deletion.NOT_FOUND]))
+
+
+def _packed_ids(texts: Sequence[bytes], size: int) -> Steps[list[bytes]]:
+    """Returns the ids of each log entry."""
+    packed: list[bytes] = []
+    for some in slices(texts, size):
+        if packed:
+            yield size * ID_US
+        packed.append(b"".join([pack_id(parse_id(text)) for text in some]))
+    return packed
 
 
 async def _confirm(session: Session, key: bytes, change: pb.EntryChange) -> Reply:

@@ -7,20 +7,27 @@
     L + layout  a letter for each field: k is the key, v the value, and h the next header; x is
                 followed by two lengths of 4 bytes, a name and a value that no header can hold
 
+Text without the field `value` becomes JSON, unless that is larger than the topic allows.
 Headers that remain, such as those of a dead letter, follow as further fields. Any producer may have
 written `protocol_data`, so a record that contradicts it is read as if it had none.
 """
 
 from __future__ import annotations
 
+import codecs
 import json
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain
+from typing import TypeVar
 
 from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
+from node.api.work import Steps
+from node.protocols.redis.pacing import STEP_US, finished
 from quorumq.v1 import records_pb2 as pb
+
+T = TypeVar("T")
 
 _JSON, _LAYOUT = WireProtocol.REDIS.value + b"J", WireProtocol.REDIS.value + b"L"
 _KEY, _VALUE, _HEADER, _INLINE = b"kvhx"
@@ -33,11 +40,17 @@ _NUMBERS = {
     pb.HEADER_TYPE_DOUBLE: struct.Struct(">d"),
 }
 _quoted = json.JSONEncoder(ensure_ascii=False).encode
-_parse_pairs = json.JSONDecoder(object_pairs_hook=tuple).decode
+_parse_json = json.JSONDecoder().decode
+_RUN_FIELDS, _RUN_BYTES, _TEXT_BYTES = 1_024, 16 << 10, 512 << 10  # of one step
+_ESCAPE_BYTES = len(b"\\u0000")
+
+
+class _Contradiction(Exception):
+    """A record does not have the form that its `protocol_data` names."""
 
 
 def record_of(fields: Sequence[bytes]) -> bytes:
-    """Returns the serialized record of alternating names and values."""
+    """Returns the serialized record of a small entry's alternating names and values."""
     names = fields[::2]
     if b"value" in names:
         if len(names) == 1:
@@ -45,7 +58,34 @@ def record_of(fields: Sequence[bytes]) -> bytes:
     elif (body := _json_object(fields)) is not None:
         key = fields[2 * names.index(b"key") + 1] if b"key" in names else None
         return pb.Record(key=key, value=body, protocol_data=_JSON).SerializeToString()
-    return _laid_out(fields).SerializeToString()
+    return finished(_laid_out(fields))
+
+
+def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
+    """Returns the same record for fields of any size, but avoids JSON that exceeds `bytes_max`."""
+    body, key = bytearray(b"{"), None
+    for place, field in enumerate(fields):
+        if place % 2 == 0 and field == b"value":
+            return (yield from _laid_out(fields))
+        if place % 2 == 0 and field == b"key" and key is None:
+            key = fields[place + 1]
+        body += b'"'
+        for at in range(0, len(field), _RUN_BYTES):
+            body += _escaped(piece := field[at : at + _RUN_BYTES])
+            if len(body) > bytes_max:
+                return (yield from _laid_out(fields))
+            if len(piece) > 100:
+                yield len(piece) // 100
+        body += b'",' if place % 2 else b'":'
+        if place % 64 == 63:
+            yield 100
+    body[-1:] = b"}"
+    if (yield from _is_text(body)):
+        record = pb.Record(key=key, value=bytes(body), protocol_data=_JSON)
+        yield len(body) // 500
+        if len(data := record.SerializeToString()) <= bytes_max:
+            return data
+    return (yield from _laid_out(fields))
 
 
 def records_of(entries: Sequence[Sequence[bytes]]) -> list[bytes]:
@@ -63,19 +103,55 @@ def records_of(entries: Sequence[Sequence[bytes]]) -> list[bytes]:
 
 
 def fields_of(data: bytes) -> list[bytes]:
-    """Returns the alternating names and values of a serialized record of any protocol."""
+    """Returns the alternating names and values of a small serialized record of any protocol."""
     record = pb.Record.FromString(data)
-    form, headers = record.protocol_data, record.headers
-    fields, used_headers = None, 0
+    form = record.protocol_data
+    if not form:
+        return _plain_fields(record)
+    if form == _JSON and b"\\" not in (body := record.value) and not record.headers:
+        fields = body.split(b'"')[1::2]
+        return fields if fields and not len(fields) % 2 else _plain_fields(record)
+    try:
+        return list(chain.from_iterable(_field_runs(record)))
+    except _Contradiction:
+        return _plain_fields(record)
+
+
+def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[list[T]]:
+    """Converts the same fields of a record of any size in runs, and never holds all of them."""
+    record, converted = pb.Record.FromString(data), []
+    try:
+        for run in _field_runs(record):
+            converted.append(convert(run))
+            yield 100 + len(run) // 2
+    except _Contradiction:
+        converted = [convert(_plain_fields(record))]
+        yield len(record.headers)
+    return converted
+
+
+def _field_runs(record: pb.Record) -> Iterator[list[bytes]]:
+    """Raises _Contradiction, possibly after some runs."""
+    form, headers = record.protocol_data, iter(record.headers)
     if form == _JSON:
-        fields = _json_fields(record.value)
-    elif form.startswith(_LAYOUT):
-        fields, used_headers = _layout_fields(record, form)
-    if not fields:
-        fields, used_headers = [b"key", record.key] if record.HasField("key") else [], 0
-        if record.HasField("value") or not (fields or headers):
-            fields += (b"value", record.value)
-    for header in headers[used_headers:] if headers else ():
+        yield from _json_runs(record.value)
+    elif form.startswith(_LAYOUT) and form != _LAYOUT:
+        yield from _layout_runs(record, form, headers)
+    else:
+        raise _Contradiction
+    yield _header_fields(headers)
+
+
+def _plain_fields(record: pb.Record) -> list[bytes]:
+    fields, headers = [b"key", record.key] if record.HasField("key") else [], record.headers
+    if record.HasField("value") or not (fields or headers):
+        fields += (b"value", record.value)
+    return fields + _header_fields(headers) if headers else fields
+
+
+def _header_fields(headers: Iterable[pb.Header]) -> list[bytes]:
+    fields: list[bytes] = []
+    for header in headers:
         fields += (header.name.encode(), _header_text(header))
     return fields
 
@@ -98,41 +174,86 @@ def _needs_escape(text: bytes) -> bool:
     return len(text.translate(None, _ESCAPED)) < len(text)
 
 
+def _escaped(text: bytes) -> bytes:
+    """JSON escapes only ASCII characters, so the text may end within any other."""
+    return _quoted(text.decode("latin-1"))[1:-1].encode("latin-1")
+
+
+def _is_text(data: bytes | bytearray) -> Steps[bool]:
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    try:
+        for at in range(0, len(data), _TEXT_BYTES):
+            if at:
+                yield STEP_US
+            decoder.decode(data[at : at + _TEXT_BYTES], final=at + _TEXT_BYTES >= len(data))
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
 def _template(count: int) -> bytes:
     return b"{" + b'"%b":"%b",' * (count // 2 - 1) + b'"%b":"%b"}'
 
 
-def _json_fields(body: bytes) -> list[bytes] | None:
-    if b"\\" not in body:
-        fields = body.split(b'"')[1::2]
-        return None if len(fields) % 2 else fields
+def _json_runs(body: bytes) -> Iterator[list[bytes]]:
+    """Yields the strings of a JSON text. A parser for any JSON could not be interrupted."""
+    at = count = 0
+    begun: list[bytes] = []  # the pieces of a string that earlier windows have not closed
+    while at < len(body):
+        window = body[at : at + _RUN_BYTES]
+        at += len(window)
+        if has_escapes := b"\\" in window:
+            window = window.replace(b"\\\\", b"\0")  # JSON has neither of these two bytes.
+            if at < len(body) and (cut := window.rfind(b"\\", 1 - _ESCAPE_BYTES)) >= 0:
+                at -= len(window) - cut + window.count(b"\0", cut)
+                window = window[:cut]
+            window = window.replace(b'\\"', b"\1")
+        pieces = window.split(b'"')
+        texts, is_open = pieces[not begun :: 2], len(pieces) % 2 == bool(begun)
+        if has_escapes and texts:
+            texts = _unescaped(texts)
+        rest = [texts.pop()] if is_open else []
+        if begun and texts:
+            texts[0], begun = b"".join([*begun, texts[0]]), []
+        begun += rest
+        count += len(texts)
+        yield texts
+    if begun or not count or count % 2:
+        raise _Contradiction
+
+
+def _unescaped(texts: list[bytes]) -> list[bytes]:
+    joined = b'","'.join(texts).replace(b"\0", b"\\\\").replace(b"\1", b'\\"')
     try:
-        return [
-            text.encode() for name, value in _parse_pairs(body.decode()) for text in (name, value)
-        ]
-    except (ValueError, TypeError, AttributeError, RecursionError):
-        return None
+        parsed = _parse_json((b'["%b"]' % joined).decode(errors="surrogateescape"))
+        return [text.encode(errors="surrogateescape") for text in parsed]
+    except ValueError:
+        raise _Contradiction from None
 
 
-def _laid_out(fields: Sequence[bytes]) -> pb.Record:
+def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
     record, layout = pb.Record(value=b""), bytearray()  # A null value would be a tombstone.
     has_key = has_value = False
-    headers = record.headers
-    for name, value in zip(fields[::2], fields[1::2], strict=True):
+    headers, rest = record.headers, iter(fields)
+    for count, (name, value) in enumerate(zip(rest, rest, strict=True), 1):
         if name == b"value" and not has_value:
             record.value, has_value = value, True
             layout.append(_VALUE)
         elif name == b"key" and not has_key:
             record.key, has_key = value, True
             layout.append(_KEY)
-        elif len(name) < 256 and (text := _header_name(name)) and len(headers) < _HEADERS_MAX:
-            headers.add(name=text, value=value, type=_type_of(value))
+        elif len(name) < 256 and len(headers) < _HEADERS_MAX and (text := _header_name(name)):
+            is_text = value.isascii() or (yield from _is_text(value))
+            kind = pb.HEADER_TYPE_STRING if is_text else pb.HEADER_TYPE_BYTES
+            headers.add(name=text, value=value, type=kind)
             layout.append(_HEADER)
         else:
             layout += b"x" + _LENGTHS.pack(len(name), len(value)) + name + value
+        if not count % _RUN_FIELDS or len(value) > _TEXT_BYTES:
+            yield STEP_US
     if bytes(layout).rstrip(b"h") not in (b"v", b"kv"):
         record.protocol_data = _LAYOUT + layout
-    return record
+    return record.SerializeToString()
 
 
 @lru_cache(maxsize=1024)
@@ -144,23 +265,15 @@ def _header_name(name: bytes) -> str | None:
     return text if is_ordinary_name(text) else None
 
 
-def _type_of(value: bytes) -> pb.HeaderType:
-    try:
-        value.decode()
-    except UnicodeDecodeError:
-        return pb.HEADER_TYPE_BYTES
-    return pb.HEADER_TYPE_STRING
-
-
-def _layout_fields(record: pb.Record, form: bytes) -> tuple[list[bytes] | None, int]:
-    """Returns the fields, or None if the layout is invalid, and the number of headers used."""
+def _layout_runs(
+    record: pb.Record, form: bytes, headers: Iterator[pb.Header]
+) -> Iterator[list[bytes]]:
     fields: list[bytes] = []
-    at, used, headers, seen = len(_LAYOUT), 0, record.headers, set[int]()
+    at, seen = len(_LAYOUT), set[int]()
     while at < len(form):
         letter, at = form[at], at + 1
-        if letter == _HEADER and used < len(headers):
-            fields += (headers[used].name.encode(), _header_text(headers[used]))
-            used += 1
+        if letter == _HEADER and (header := next(headers, None)) is not None:
+            fields += (header.name.encode(), _header_text(header))
         elif letter in (_KEY, _VALUE) and letter not in seen:
             seen.add(letter)
             fields += (b"key", record.key) if letter == _KEY else (b"value", record.value)
@@ -170,8 +283,11 @@ def _layout_fields(record: pb.Record, form: bytes) -> tuple[list[bytes] | None, 
             at = value_at + value_bytes
             fields += (form[value_at - name_bytes : value_at], form[value_at:at])
         else:
-            return None, 0
-    return fields, used
+            raise _Contradiction
+        if len(fields) == _RUN_FIELDS:
+            yield fields
+            fields = []
+    yield fields
 
 
 def _header_text(header: pb.Header) -> bytes:

@@ -10,6 +10,8 @@ from node.protocols.redis.handlers import CommandError
 
 INVALID_ID = "ERR Invalid stream ID specified as stream command argument"
 
+ID_US = 2  # to parse or format one
+
 _ID_BYTES_MAX = 127
 # Redis uses strtoull, which accepts a sign and leading space. It refuses only plain negatives.
 _NUMBER = re.compile(rb"\s*[+-]?[0-9]+")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
+from heapq import merge
+from itertools import islice
+from typing import NamedTuple
 
 from node.api.stream_entries import (
     BLOCK_OFFSETS,
@@ -14,13 +17,18 @@ from node.api.stream_entries import (
     TrimRule,
     pack_id,
 )
-from node.protocols.redis.entry_fields import record_of
+from node.api.work import Steps
+from node.protocols.redis.entry_fields import fitting_record, record_of
 from node.protocols.redis.entry_ids import parse_id
-from node.protocols.redis.handlers import SYNTAX, CommandError, parse_integer
+from node.protocols.redis.handlers import SYNTAX, CommandError, check_options, parse_integer
+from node.protocols.redis.pacing import STEP_US, slices
 
 POLICIES = {b"keepref": RefPolicy.KEEP, b"delref": RefPolicy.DROP, b"acked": RefPolicy.ACKED}
 
 _DEFAULT_LIMIT = 100 * BLOCK_OFFSETS
+_SMALL_ARGUMENTS_MAX, _SMALL_BYTES_MAX = 2_048, 1 << 20
+_PAIRS_PER_STEP, _HASHED_BYTES = 1_024, 512 << 10
+_PLAIN = NewEntry(b"")
 _XADD_ARITY = "ERR wrong number of arguments for 'xadd' command"
 
 
@@ -37,6 +45,7 @@ class _Options:
         self._limit: int | None = None
         self._policy: RefPolicy | None = None
         while self.at < len(args):
+            check_options(self.at)
             word, left = args[self.at].lower(), len(args) - self.at - 1
             if self._trim_option(word, left) or (is_xadd and self._add_option(word, left)):
                 self.at += 1
@@ -100,10 +109,35 @@ class _Options:
         return True
 
 
-def parse_xadd(args: Sequence[bytes]) -> tuple[NewEntry, bool]:
-    """Returns the entry, and whether it may create its stream. Raises CommandError."""
-    if len(args) >= 4 and args[1] == b"*" and not len(args) % 2:
-        return NewEntry(record_of(args[2:])), True
+class Xadd(NamedTuple):
+    """Holds a valid XADD. Its `entry` lacks the record, and the operand if it is idempotent."""
+
+    entry: NewEntry
+    fields: Sequence[bytes]
+    creates: bool = True
+    producer: bytes = b""
+    message: bytes = b""
+
+    def completed(self, bytes_max: int) -> Steps[NewEntry]:
+        """Returns the whole entry, for a topic that allows records of `bytes_max`."""
+        record = record_of(self.fields) if is_small(self.fields) else None
+        if record is None or len(record) > bytes_max:
+            record = yield from fitting_record(self.fields, bytes_max)
+        _, mode, operand, trim = self.entry
+        if self.producer:
+            operand = yield from digests(self.producer, self.message or _content(self.fields))
+        return NewEntry(record, mode, operand, trim)
+
+
+def is_small(args: Sequence[bytes]) -> bool:
+    """Returns whether an XADD can be converted without steps."""
+    return len(args) <= _SMALL_ARGUMENTS_MAX and sum(map(len, args)) <= _SMALL_BYTES_MAX
+
+
+def parse_xadd(args: Sequence[bytes]) -> Xadd:
+    """Raises CommandError."""
+    if is_plain(args):
+        return Xadd(_PLAIN, args[2:])
     options = _Options(args, is_xadd=True)
     text, fields = args[options.at] if options.at < len(args) else b"*", args[options.at + 1 :]
     mode, operand = IdMode.AUTOMATIC, b""
@@ -118,12 +152,13 @@ def parse_xadd(args: Sequence[bytes]) -> tuple[NewEntry, bool]:
         raise CommandError(_XADD_ARITY)
     if mode is IdMode.EXPLICIT and not any(operand):
         raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
-    if options.producer:
-        mode, operand = (
-            IdMode.IDEMPOTENT,
-            digests(options.producer, options.message or _content(fields)),
-        )
-    return NewEntry(record_of(fields), mode, operand, trim), options.creates
+    entry = NewEntry(b"", IdMode.IDEMPOTENT if options.producer else mode, operand, trim)
+    return Xadd(entry, fields, options.creates, options.producer, options.message)
+
+
+def is_plain(args: Sequence[bytes]) -> bool:
+    """Returns whether the arguments are `key * field value ...`."""
+    return len(args) >= 4 and args[1] == b"*" and not len(args) % 2
 
 
 def parse_xtrim(args: Sequence[bytes]) -> TrimRule:
@@ -132,14 +167,30 @@ def parse_xtrim(args: Sequence[bytes]) -> TrimRule:
     return rule
 
 
-def digests(producer: bytes, message: bytes) -> bytes:
-    return b"".join(blake2b(one, digest_size=DIGEST_BYTES).digest() for one in (producer, message))
+def digests(producer: bytes, message: bytes | Iterable[bytes]) -> Steps[bytes]:
+    both = b""
+    for text in (producer, message):
+        digest = blake2b(digest_size=DIGEST_BYTES)
+        for piece in (text,) if isinstance(text, bytes) else text:
+            for at in range(0, len(piece) or 1, _HASHED_BYTES):
+                digest.update(piece[at : at + _HASHED_BYTES])
+                if not 0 < len(piece) < 4 * _PAIRS_PER_STEP:
+                    yield STEP_US
+        both += digest.digest()
+    return both
 
 
-def _content(fields: Sequence[bytes]) -> bytes:
-    """IDMPAUTO ignores the order of the fields."""
-    pairs = sorted(zip(fields[::2], fields[1::2], strict=True))
-    return b"".join(b"%d,%d,%b%b" % (len(name), len(value), name, value) for name, value in pairs)
+def _content(fields: Sequence[bytes]) -> Iterator[bytes]:
+    """Yields what IDMPAUTO compares, which ignores the order of the fields. An empty piece stands
+    for a step of sorting."""
+    runs: list[list[tuple[bytes, bytes]]] = []
+    for some in slices(fields, 2 * _PAIRS_PER_STEP):
+        if runs:
+            yield b""
+        runs.append(sorted(zip(some[::2], some[1::2], strict=True)))
+    pairs = iter(runs[0]) if len(runs) == 1 else merge(*runs)
+    while some_pairs := list(islice(pairs, _PAIRS_PER_STEP)):
+        yield b"".join([b"%d,%d,%b%b" % (len(a), len(b), a, b) for a, b in some_pairs])
 
 
 def _syntax(text: str) -> CommandError:

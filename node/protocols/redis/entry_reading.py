@@ -13,7 +13,7 @@ from node.protocols.redis.handlers import (
     NULL_ARRAY,
     SYNTAX,
     CommandError,
-    Encoded,
+    EncodedParts,
     Reply,
     Session,
     is_missing,
@@ -48,7 +48,7 @@ class EntryList:
         count_max = request.count_max
         page = page or await read_page(session, key, request)
         while page is not None and page.records:
-            self._pages.append(b"".join(entry_replies(page)))
+            self._pages.append(b"".join(await session.api.work.run(entry_replies(page))))
             self.count += len(page.records)
             self.size += len(self._pages[-1])
             last_id = page_ids(page)[-1]
@@ -67,10 +67,10 @@ class EntryList:
             page = await read_page(session, key, request)
         return self
 
-    def reply(self) -> Encoded:
-        return Encoded(b"".join((b"*%d\r\n" % self.count, *self._pages)))
+    def reply(self) -> EncodedParts:
+        return EncodedParts((b"*%d\r\n" % self.count, *self._pages))
 
-    def whole_reply(self) -> Encoded:
+    def whole_reply(self) -> EncodedParts:
         if self.is_cut:
             raise CommandError(
                 f"ERR the reply would exceed {self._bytes_max} bytes; use a lower COUNT"
@@ -143,8 +143,9 @@ async def xinfo_stream(session: Session, args: Sequence[bytes], full_groups: Ful
     reply = _summary(described)
     if count is None:
         reply[b"groups"] = described.groups
-        reply[b"first-entry"] = next(iter(entry_replies(described.first_entries)), None)
-        reply[b"last-entry"] = next(iter(entry_replies(described.last_entry)), None)
+        for name, page in (b"first", described.first_entries), (b"last", described.last_entry):
+            entry = await session.api.work.run(entry_replies(page))
+            reply[name + b"-entry"] = EncodedParts(entry) if entry else None
     else:
         request = between(0, unpack_id(described.last_id), count)
         entries = await EntryList().read(session, key, request, described.first_entries)

@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 from node.api.stream_entries import SEQUENCE_MAX, page_ids
-from node.protocols.redis.entry_fields import fields_of
-from node.protocols.redis.handlers import Encoded
+from node.api.work import Steps
+from node.protocols.redis.entry_fields import converted_fields, fields_of
+from node.protocols.redis.pacing import STEP_US
 from node.v1.entries_pb2 import EntryPage
 
-
-def entry_fields(page: EntryPage) -> list[list[bytes]]:
-    """Returns the alternating names and values of each entry."""
-    return list(map(fields_of, page.records))
+_SMALL_BYTES = 8 << 10
 
 
-def entry_replies(page: EntryPage) -> list[Encoded]:
-    """Returns `[id, [name, value, ...]]` for each entry."""
-    replies = []
+def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
+    """Returns `[id, [name, value, ...]]` for each entry, encoded."""
+    replies, cost_us = [], 0
     for entry_id, record in zip(page_ids(page), page.records, strict=True):
-        text, fields = b"%d-%d" % (entry_id >> 64, entry_id & SEQUENCE_MAX), fields_of(record)
-        parts = [b"*2\r\n$%d\r\n%b\r\n*%d\r\n" % (len(text), text, len(fields))]
-        for field in fields:
-            parts.append(b"$%d\r\n%b\r\n" % (len(field), field))
-        replies.append(Encoded(b"".join(parts)))
+        if len(record) <= _SMALL_BYTES:
+            count, parts = len(fields := fields_of(record)), [b""]
+            for field in fields:
+                parts.append(b"$%d\r\n%b\r\n" % (len(field), field))
+            cost_us += 1 + (count >> 1) + (len(record) >> 8)
+        else:
+            runs = yield from converted_fields(record, _encoded)
+            count, parts = sum(run[0] for run in runs), [b"", *(run[1] for run in runs)]
+            cost_us += 10 + len(record) // 500
+        text = b"%d-%d" % (entry_id >> 64, entry_id & SEQUENCE_MAX)
+        parts[0] = b"*2\r\n$%d\r\n%b\r\n*%d\r\n" % (len(text), text, count)
+        replies.append(b"".join(parts))
+        if cost_us >= STEP_US:
+            yield cost_us
+            cost_us = 0
     return replies
+
+
+def _encoded(fields: list[bytes]) -> tuple[int, bytes]:
+    return len(fields), b"".join([b"$%d\r\n%b\r\n" % (len(field), field) for field in fields])

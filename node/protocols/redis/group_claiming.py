@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 
-from node.api.stream_groups import STEP_ENTRIES_MAX, Outcome, id_message, id_of, ids_of
-from node.protocols.redis.entry_ids import format_id, parse_id, parse_range
+from node.api.stream_entries import SEQUENCE_MAX
+from node.api.stream_groups import READ_ENTRIES_MAX, Outcome, id_message, id_of, ids_of
+from node.api.work import Steps
+from node.protocols.redis.entry_ids import ID_US, format_id, parse_id, parse_range
 from node.protocols.redis.group_names import (
+    IDS_MAX,
     check_group,
+    check_id_count,
     consumer_name,
-    entries_of,
     group_ref,
     quoted,
     requiring_group,
@@ -22,8 +26,10 @@ from node.protocols.redis.handlers import (
     CommandError,
     Reply,
     Session,
+    check_options,
     parse_integer,
 )
+from node.protocols.redis.pacing import mapped
 from node.v1.pending_pb2 import GroupStep
 
 _COUNT, _COUNT_MAX = 100, INTEGER_MAX // 16
@@ -34,12 +40,12 @@ async def xclaim(session: Session, args: Sequence[bytes]) -> Reply:
     ref = group_ref(session, args[0], args[1])
     with requiring_group(args[0], args[1]):
         try:
-            step = _parse_claim(args)
+            step = await session.api.work.run(_parse_claim(args))
         except CommandError:
             await check_group(session, ref)
             raise
         outcome = await session.api.stream_groups.step(ref, step, session.new_context())
-    return _claimed(outcome, step)
+    return await session.api.work.run(_claimed(outcome, step))
 
 
 async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
@@ -52,7 +58,7 @@ async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
         elif word.lower() != b"count" or (value := next(words, None)) is None:
             raise CommandError(SYNTAX)
         elif 0 < (count := parse_integer(value, _BAD_COUNT)) <= _COUNT_MAX:
-            step.count = min(count, STEP_ENTRIES_MAX)
+            step.count = min(count, READ_ENTRIES_MAX)
         else:
             raise CommandError(_BAD_COUNT)
     ref = group_ref(session, args[0], args[1])
@@ -61,15 +67,15 @@ async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
     result = outcome.result
     return [
         format_id(id_of(result.next)),
-        _claimed(outcome, step),
+        await session.api.work.run(_claimed(outcome, step)),
         list(map(format_id, ids_of(result.deleted))),
     ]
 
 
-def _claimed(outcome: Outcome, step: GroupStep) -> Reply:
+def _claimed(outcome: Outcome, step: GroupStep) -> Steps[Reply]:
     if step.just_id:
-        return list(map(format_id, ids_of(outcome.result.entries)))
-    return delivered_entries(outcome, step)
+        return (yield from mapped(format_id, ids_of(outcome.result.entries), ID_US))
+    return (yield from delivered_entries(outcome, step))
 
 
 def _new_step(kind: GroupStep.Kind, args: Sequence[bytes], command: str) -> GroupStep:
@@ -77,11 +83,17 @@ def _new_step(kind: GroupStep.Kind, args: Sequence[bytes], command: str) -> Grou
     return GroupStep(kind=kind, consumer=consumer_name(args[2]), min_idle_ms=max(0, min_idle_ms))
 
 
-def _parse_claim(args: Sequence[bytes]) -> GroupStep:
-    step, ids = _new_step(GroupStep.KIND_CLAIM, args, "XCLAIM"), list[int]()
+def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
+    step, count = _new_step(GroupStep.KIND_CLAIM, args, "XCLAIM"), 0
     with suppress(CommandError):  # The options begin with the first argument that is no id.
-        ids.extend(map(parse_id, args[4:]))
-    words = iter(args[4 + len(ids) :])
+        for entry_id in map(parse_id, islice(args, 4, 4 + IDS_MAX + 1)):
+            step.entries.ms.append(entry_id >> 64)
+            step.entries.seq.append(entry_id & SEQUENCE_MAX)
+            if not (count := count + 1) % 500:
+                yield 500 * ID_US
+    check_id_count(count)
+    check_options(len(args) - count)
+    words = iter(args[4 + count :])
     for word in words:
         option = word.lower()
         has_value = option in (b"idle", b"time", b"retrycount", b"lastid")
@@ -95,7 +107,7 @@ def _parse_claim(args: Sequence[bytes]) -> GroupStep:
         else:
             error = f"ERR Invalid {option.decode().upper()} option argument for XCLAIM"
             _set_option(step, option, parse_integer(value, error))
-    step.entries.CopyFrom(entries_of(ids))
+    step.entries.SetInParent()
     return step
 
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from node.api.stream_groups import ID_MAX, STEP_ENTRIES_MAX, GroupRef, id_message, id_of, ids_of
+from node.api.stream_groups import ID_MAX, READ_ENTRIES_MAX, GroupRef, id_message, id_of, ids_of
 from node.protocols.redis.entry_ids import format_id, parse_range
-from node.protocols.redis.group_names import group_name, group_ref, requiring_group
+from node.protocols.redis.group_names import (
+    CONSUMER_NAME_BYTES_MAX,
+    group_name,
+    group_ref,
+    requiring_group,
+)
 from node.protocols.redis.handlers import (
     INTEGER_MAX,
     NO_SUCH_KEY,
@@ -18,10 +24,12 @@ from node.protocols.redis.handlers import (
     Session,
     parse_integer,
 )
+from node.protocols.redis.pacing import mapped
 from node.v1 import pending_pb2 as pb
 
 LISTED_MAX = 100_000  # pending entries in one reply
 
+_PAGE_ENTRIES = 2_000
 _TOO_LONG = f"ERR the reply would list more than {LISTED_MAX} pending entries; ask for fewer"
 
 
@@ -48,12 +56,13 @@ async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
     count = max(0, parse_integer(rest[2]))
     first, last = parse_range(rest[0], rest[1])
     if len(rest) > 3:
-        query.consumer = rest[3]
+        query.consumer = rest[3][: CONSUMER_NAME_BYTES_MAX + 1]
     with requiring_group(args[0], args[1]):
         found = await _list(
             session, group_ref(session, args[0], args[1]), query, count, first, last
         )
-    return [[one.id, one.consumer, one.idle_ms, one.deliveries] for one in found]
+    rows = mapped(lambda one: [one.id, one.consumer, one.idle_ms, one.deliveries], found, 1)
+    return await session.api.work.run(rows)
 
 
 async def _summary(session: Session, key: bytes, group: bytes) -> Reply:
@@ -112,7 +121,7 @@ async def full_groups(session: Session, key: bytes, count: int) -> Reply:
 async def _full_group(
     session: Session, ref: GroupRef, info: pb.GroupInfo, count: int
 ) -> dict[bytes, Reply]:
-    wanted = max(count, STEP_ENTRIES_MAX) if info.pending <= STEP_ENTRIES_MAX else count
+    wanted = max(count, READ_ENTRIES_MAX) if info.pending <= READ_ENTRIES_MAX else count
     listed = await _list(session, ref, pb.PendingQuery(), wanted)
     by_consumer: dict[bytes, list[_Listed]] = {}
     for entry in listed:
@@ -120,6 +129,8 @@ async def _full_group(
             by_consumer.setdefault(entry.consumer, []).append(entry)
     consumers = []
     for one in info.consumers:
+        if len(consumers) % _PAGE_ENTRIES == _PAGE_ENTRIES - 1:
+            await asyncio.sleep(0)
         if len(own := by_consumer.get(one.name, [])[:count]) < min(count, one.pending):
             own = await _list(session, ref, pb.PendingQuery(consumer=one.name), count)
         consumers.append(
@@ -186,7 +197,7 @@ async def _list(
     query.last.CopyFrom(id_message(last))
     while True:
         query.first.CopyFrom(id_message(first))
-        query.count = min(count - len(found), STEP_ENTRIES_MAX)
+        query.count = min(count - len(found), _PAGE_ENTRIES)
         page = await session.api.stream_groups.pending(ref, query, session.new_context())
         ids, names, now_ms = list(ids_of(page.entries)), list(page.names), page.now_ms
         rows = zip(ids, page.consumers, page.delivered_at_ms, page.delivery_counts, strict=True)

@@ -7,16 +7,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from node.api.stream_groups import MISSING, GroupRef
+from node.api.work import Steps
 from node.protocols.redis import replies
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Session
 from node.protocols.redis.names import KEY_BYTES_MAX, key_of, name_of
+from node.protocols.redis.pacing import STEP_US, slices
 from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as pb
 
 CONSUMER_NAME_BYTES_MAX = 1_000
 IDS_MAX = 100_000  # in one command
 
+_IDS_PER_STEP, _ID_BYTES = 1_000, 40
 _SEQ_MASK = (1 << 64) - 1
 _USUAL_IDS = re.compile(rb"[0-9]{1,19}-[0-9]{1,19}(?: [0-9]{1,19}-[0-9]{1,19})*+")
 
@@ -36,18 +39,29 @@ def consumer_name(name: bytes) -> bytes:
     return name
 
 
-def parse_entries(texts: Sequence[bytes]) -> pb.EntryColumns:
-    """Converts ids in their usual form all at once, because XACK may have thousands."""
-    if len(texts) <= IDS_MAX and _USUAL_IDS.fullmatch(joined := b" ".join(texts)):
-        numbers = list(map(int, joined.replace(b"-", b" ").split()))
-        if len(numbers) == 2 * len(texts):
-            return pb.EntryColumns(ms=numbers[::2], seq=numbers[1::2])
-    return entries_of([parse_id(text) for text in texts])
+def parse_entries(texts: Sequence[bytes]) -> Steps[pb.EntryColumns]:
+    """Converts ids in their usual form many at a time, because XACK may have thousands."""
+    check_id_count(len(texts))
+    entries = pb.EntryColumns()
+    for some in slices(texts, _IDS_PER_STEP):
+        if entries.ms:
+            yield STEP_US
+        joined = b" ".join(some)
+        is_usual = len(joined) < _ID_BYTES * len(some) and _USUAL_IDS.fullmatch(joined)
+        numbers = list(map(int, joined.replace(b"-", b" ").split())) if is_usual else []
+        if len(numbers) != 2 * len(some):
+            numbers = [part for text in some for part in divmod(parse_id(text), 1 << 64)]
+        entries.ms.extend(numbers[::2])
+        entries.seq.extend(numbers[1::2])
+    return entries
+
+
+def check_id_count(count: int) -> None:
+    if count > IDS_MAX:
+        raise CommandError(f"ERR a command takes at most {IDS_MAX} IDs")
 
 
 def entries_of(ids: Sequence[int]) -> pb.EntryColumns:
-    if len(ids) > IDS_MAX:
-        raise CommandError(f"ERR a command takes at most {IDS_MAX} IDs")
     return pb.EntryColumns(ms=[n >> 64 for n in ids], seq=[n & _SEQ_MASK for n in ids])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from itertools import islice
 
@@ -9,12 +10,13 @@ from node.api.stream_entries import page_ids
 from node.api.stream_groups import (
     ID_MAX,
     MISSING,
-    STEP_ENTRIES_MAX,
+    READ_ENTRIES_MAX,
     Outcome,
     StreamRead,
     id_message,
     ids_of,
 )
+from node.api.work import Steps
 from node.protocols.redis.entry_following import STREAMS_MAX, parse_timeout_ms
 from node.protocols.redis.entry_ids import format_id, parse_id
 from node.protocols.redis.entry_replies import entry_replies
@@ -23,15 +25,17 @@ from node.protocols.redis.handlers import (
     NULL_ARRAY,
     SYNTAX,
     CommandError,
-    Encoded,
+    EncodedParts,
     Pairs,
     Reply,
     Session,
     parse_integer,
 )
+from node.protocols.redis.pacing import STEP_US
 from node.rpc.errors import RequestRefused
 from node.v1.pending_pb2 import GroupStep
 
+_STREAMS_PER_TURN = 16
 _ARRAY_HEAD_BYTES = len(b"*2\r\n")
 
 
@@ -39,7 +43,7 @@ class _Options:
     """Reads the arguments up to the list of streams. `step` is what their reads have in common."""
 
     def __init__(self, args: Sequence[bytes]) -> None:
-        self.step = GroupStep(kind=GroupStep.KIND_READ_NEW, count=STEP_ENTRIES_MAX)
+        self.step = GroupStep(kind=GroupStep.KIND_READ_NEW, count=READ_ENTRIES_MAX)
         self.block_ms: int | None = None
         self.group: bytes | None = None
         at = 0
@@ -66,7 +70,7 @@ class _Options:
                 return 2
             case [b"count", value, *_]:
                 count = parse_integer(value)
-                self.step.count = count if 0 < count < STEP_ENTRIES_MAX else STEP_ENTRIES_MAX
+                self.step.count = count if 0 < count < READ_ENTRIES_MAX else READ_ENTRIES_MAX
             case [b"block", value, *_]:
                 self.block_ms = parse_timeout_ms(value)
             case [b"claim", value, *_]:
@@ -91,6 +95,8 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
             reads.append(StreamRead(group_ref(session, key, group), GroupStep()))
             reads[-1].step.CopyFrom(options.step)
             _parse_position(position, reads[-1].step)
+            if not len(reads) % _STREAMS_PER_TURN:
+                await asyncio.sleep(0)
     except CommandError:
         for key, read in zip(options.keys, reads, strict=False):
             try:
@@ -103,29 +109,35 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
     pairs: list[tuple[bytes, object]] = []
     for key, read in zip(options.keys, reads, strict=True):
         if read.outcome is not None and read.has_reply:
-            pairs.append((key, delivered_entries(read.outcome, read.step)))
+            entries = await session.api.work.run(delivered_entries(read.outcome, read.step))
+            pairs.append((key, entries))
         elif read.refused is not None and not pairs:  # Delivered entries must reach the client.
             raise _error(read.refused, key, group)
     return Pairs(pairs) if pairs else NULL_ARRAY
 
 
-def delivered_entries(outcome: Outcome, step: GroupStep) -> Reply:
+def delivered_entries(outcome: Outcome, step: GroupStep) -> Steps[Reply]:
     """Returns the entries of a read or a claim. Only a history lists deleted ones."""
-    result, replies = outcome.result, [one for page in outcome.pages for one in entry_replies(page)]
+    result, replies = outcome.result, list[bytes]()
+    for page in outcome.pages:
+        replies += yield from entry_replies(page)
     has_claims = step.kind == GroupStep.KIND_READ_NEW and step.HasField("min_idle_ms")
     if len(replies) == outcome.done and not has_claims:
-        return Encoded(b"".join((b"*%d\r\n" % len(replies), *replies)))
+        return EncodedParts((b"*%d\r\n" % len(replies), *replies))
     by_id = dict(zip((n for page in outcome.pages for n in page_ids(page)), replies, strict=True))
     claims = zip(result.idle_ms, result.delivery_counts, strict=True)
     entries: list[Reply] = []
     for entry_id in islice(ids_of(result.entries), outcome.done):
         reply, claim = by_id.get(entry_id), next(claims, (0, 0))
         if reply is not None and has_claims:
-            entries.append(Encoded(b"*4\r\n%b:%d\r\n:%d\r\n" % (reply[_ARRAY_HEAD_BYTES:], *claim)))
+            parts = b"*4\r\n", reply[_ARRAY_HEAD_BYTES:], b":%d\r\n:%d\r\n" % claim
+            entries.append(EncodedParts(parts))
         elif reply is not None:
-            entries.append(reply)
+            entries.append(EncodedParts((reply,)))
         elif step.kind == GroupStep.KIND_READ_HISTORY:
             entries.append([format_id(entry_id), NULL_ARRAY])
+        if len(entries) % 512 == 511:
+            yield STEP_US
     return entries
 
 

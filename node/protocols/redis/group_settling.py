@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.api.stream_entries import RefPolicy
-from node.api.stream_groups import MISSING, GroupRef
+from node.api.stream_groups import MISSING, GroupRef, ids_of
+from node.api.work import Steps
 from node.protocols.redis.entry_changes import parse_deletion
-from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.group_names import (
     check_group,
     entries_of,
@@ -16,12 +16,13 @@ from node.protocols.redis.group_names import (
     quoted,
     requiring_group,
 )
-from node.protocols.redis.handlers import CommandError, Reply, Session, parse_integer
+from node.protocols.redis.handlers import CommandError, Reply, Session, check_options, parse_integer
 from node.rpc.errors import RequestRefused
-from node.v1.pending_pb2 import GroupStep, StepResult
+from node.v1.pending_pb2 import EntryColumns, GroupStep, StepResult
 from quorumq.v1.messaging_pb2 import AckRequest
 
 _NOT_FOUND = -1
+_PREPARED_AT_ONCE = 2_000
 _NUMIDS = "ERR numids must be a positive integer"
 _NACK_MODES = {
     b"silent": GroupStep.MODE_SILENT,
@@ -54,7 +55,7 @@ async def _settle(
     ref = group_ref(session, args[0], args[1])
     try:
         try:
-            step.entries.CopyFrom(parse_entries(ids))
+            step.entries.CopyFrom(await session.api.work.run(parse_entries(ids)))
         except CommandError:
             await check_group(session, ref)
             raise
@@ -66,46 +67,53 @@ async def _settle(
 
 
 async def prepare_xack(
-    session: Session, args: Sequence[bytes], taken: set[tuple[GroupRef, int]]
-) -> tuple[int, AckRequest | None]:
-    """Returns the reply of an XACK within MULTI, and the request for the broker's transaction.
+    session: Session, args: Sequence[bytes], taken: dict[GroupRef, set[int]]
+) -> tuple[int, list[AckRequest]]:
+    """Returns the reply of an XACK within MULTI, and the requests for the broker's transaction.
 
     `taken` collects the entries of that transaction's XACKs. If the transaction fails with
     TRANSACTION_ABORTED, another client may have acknowledged one, so prepare them all again.
     """
     ref, api = group_ref(session, args[0], args[1]), session.api.stream_groups
+    known, requests = taken.setdefault(ref, set()), list[AckRequest]()
+    before = len(known)
     try:
         try:
-            entries = entries_of([n for n in map(parse_id, args[2:]) if (ref, n) not in taken])
+            entries = await session.api.work.run(parse_entries(args[2:]))
         except CommandError:
             await check_group(session, ref)
             raise
-        ids, request = await api.prepare_ack(ref, entries, session.new_context())
+        for at in range(0, len(entries.ms), _PREPARED_AT_ONCE):
+            ms, seq = (one[at : at + _PREPARED_AT_ONCE] for one in (entries.ms, entries.seq))
+            wanted = [n for n in ids_of(EntryColumns(ms=ms, seq=seq)) if n not in known]
+            ids, request = await api.prepare_ack(ref, entries_of(wanted), session.new_context())
+            known.update(ids)
+            requests += [] if request is None else [request]
     except RequestRefused as refused:
         if refused.reason not in MISSING:
             raise
-        return 0, None
-    taken.update((ref, entry_id) for entry_id in ids)
-    return len(ids), request
+        return 0, []
+    return len(known) - before, requests
 
 
 async def xnack(session: Session, args: Sequence[bytes]) -> Reply:
     ref = group_ref(session, args[0], args[1])
     with requiring_group(args[0], args[1]):
         try:
-            step = _parse_nack(args[2:])
+            step = await session.api.work.run(_parse_nack(args[2:]))
         except CommandError:
             await check_group(session, ref)
             raise
         return (await session.api.stream_groups.step(ref, step, session.new_context())).result.count
 
 
-def _parse_nack(args: Sequence[bytes]) -> GroupStep:
+def _parse_nack(args: Sequence[bytes]) -> Steps[GroupStep]:
     if (mode := _NACK_MODES.get(args[0].lower())) is None:
         raise CommandError("ERR mode must be SILENT, FAIL, or FATAL")
     step, at = GroupStep(kind=GroupStep.KIND_NACK, mode=mode), 1
     ids: Sequence[bytes] = ()
     while at < len(args):
+        check_options(at - len(ids))
         word, has_value = args[at].lower(), at + 1 < len(args)
         if word == b"force":
             step.force, at = True, at + 1
@@ -123,5 +131,5 @@ def _parse_nack(args: Sequence[bytes]) -> GroupStep:
             raise CommandError(f"ERR Unrecognized XNACK option {quoted(args[at])}")
     if not ids:
         raise CommandError("ERR syntax error, expected IDS keyword")
-    step.entries.CopyFrom(parse_entries(ids))
+    step.entries.CopyFrom((yield from parse_entries(ids)))
     return step

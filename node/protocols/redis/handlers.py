@@ -16,6 +16,7 @@ from node.api.stream_entries import EntryWriter
 from node.rpc.errors import RequestRefused
 
 INTEGER_MAX = (1 << 63) - 1
+OPTIONS_MAX = 4_096  # arguments of a command other than its fields, ids or keys
 SYNTAX = "ERR syntax error"
 NO_SUCH_KEY = "ERR no such key"
 
@@ -30,6 +31,10 @@ class Encoded(bytes):
     """Is a complete reply that is the same in RESP2 and RESP3."""
 
     __slots__ = ()
+
+
+class EncodedParts(list[bytes]):
+    """Is a complete reply in pieces, because copying a long one whole would take too long."""
 
 
 class NullArray:
@@ -72,6 +77,14 @@ class Session(Protocol):
 def is_missing(refused: RequestRefused) -> bool:
     """Returns whether the refusal means that a key does not exist."""
     return refused.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND")
+
+
+def check_options(count: int) -> None:
+    """Redis accepts most options any number of times."""
+    if count > OPTIONS_MAX:
+        raise CommandError(
+            f"ERR a command may have {OPTIONS_MAX} arguments besides its fields, IDs or keys"
+        )
 
 
 def parse_integer(text: bytes, error: str = "ERR value is not an integer or out of range") -> int:

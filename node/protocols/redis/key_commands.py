@@ -8,17 +8,17 @@ from collections.abc import Iterable, Sequence
 
 from cluster.tasks import TaskGroup
 from node.api.stream_keys import Topic, key_of_stream
+from node.api.work import Steps
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
-from node.protocols.redis.names import key_of
+from node.protocols.redis.names import NAME_US, key_of
+from node.protocols.redis.pacing import mapped
 from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
 from node.rpc.errors import RequestRefused
 
-KEYS_PER_COMMAND_MAX = 10_000  # A cluster has no more topics than this.
 _SCANNED_TOPICS_MIN = 1_000  # Each call lists the catalog, so small steps would only cost more.
-_KEYS_PER_TURN = 100
 _PARALLEL_DELETIONS = 16
 _CURSOR = re.compile(rb"[0-9]{1,20}")
 
@@ -38,14 +38,15 @@ async def _topics(session: ClientSession) -> list[Topic]:
 
 async def _find(session: ClientSession, keys: Sequence[bytes]) -> list[Topic | None]:
     """Returns the topic of each key, which may name a partition or a whole topic."""
-    if len(keys) > KEYS_PER_COMMAND_MAX:
-        raise CommandError(f"ERR a command may name {KEYS_PER_COMMAND_MAX} keys at most")
-    context, names = session.new_context(), []
+    context = session.new_context()
     await session.keys.catch_up(context)
-    for key in keys:
+
+    def topic_name(key: bytes) -> str:
         name = session.topic_name(key)
         partition = None if session.keys.partitions(name, context) else session.partition_of(key)
-        names.append(name if partition is None else partition[0])
+        return name if partition is None else partition[0]
+
+    names = await session.api.work.run(mapped(topic_name, keys, NAME_US))
     return await session.keys.find(names, context)
 
 
@@ -78,6 +79,7 @@ async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
         if topic.name != session.topic_name(key):
             raise CommandError(f"ERR '{quoted(key)}' is one partition, and cannot be deleted alone")
         topics[topic.name] = topic
+        await asyncio.sleep(0)
     return await _delete(session, topics.values())
 
 
@@ -116,26 +118,29 @@ async def _flushall(session: ClientSession, args: Sequence[bytes]) -> Reply:
     return await _flush(session, args, [session.namespace_of(n) for n in range(DATABASES)])
 
 
-async def _matching(topics: Iterable[Topic], pattern: bytes) -> list[bytes]:
-    matches, found = compile_pattern(pattern).fullmatch, []
-    for count, key in enumerate((key for topic in topics for key in keys_of_topic(topic)), 1):
-        if matches(key):
-            found.append(key)
-        if count % _KEYS_PER_TURN == 0:
-            await asyncio.sleep(0)
-    return list(dict.fromkeys(found))  # An older stream may have the name of a partition.
+async def _matching(session: ClientSession, topics: Iterable[Topic], pattern: bytes) -> list[bytes]:
+    def steps() -> Steps[list[bytes]]:
+        matches, found = compile_pattern(pattern).fullmatch, dict[bytes, None]()
+        for topic in topics:
+            for key in keys_of_topic(topic):
+                if matches(key):
+                    found[key] = None  # An older stream may have the name of a partition.
+                yield 10 + len(key) + len(key) * len(pattern) // 200
+        return list(found)
+
+    return await session.api.work.run(steps())
 
 
 async def _keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
-    return await _matching(await _topics(session), args[0])
+    return await _matching(session, await _topics(session), args[0])
 
 
 async def _dbsize(session: ClientSession, _args: Sequence[bytes]) -> Reply:
-    return len(await _matching(await _topics(session), b"*"))
+    return len(await _matching(session, await _topics(session), b"*"))
 
 
 async def _randomkey(session: ClientSession, _args: Sequence[bytes]) -> Reply:
-    keys = await _matching(await _topics(session), b"*")
+    keys = await _matching(session, await _topics(session), b"*")
     return keys[int.from_bytes(session.node.random_bytes(8)) % len(keys)] if keys else None
 
 
@@ -155,7 +160,7 @@ async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
     topics = [topic for topic in await _topics(session) if topic.number >= cursor]
     topics.sort(key=lambda topic: topic.number)
     count = max(count, _SCANNED_TOPICS_MIN)
-    keys = await _matching(topics[:count], pattern) if kind == b"stream" else []
+    keys = await _matching(session, topics[:count], pattern) if kind == b"stream" else []
     return [b"%d" % (topics[count].number if len(topics) > count else 0), keys]
 
 

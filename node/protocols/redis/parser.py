@@ -19,6 +19,8 @@ LOGIN_ARGUMENTS_MAX = 10
 LINE_BYTES_MAX = 64 << 10
 _ARGUMENT_OVERHEAD_BYTES = 48  # This is about what Python adds to each.
 
+# A turn of the event loop parses about this many arguments. Other input counts as what it costs.
+_TURN_ARGUMENTS = 8_192
 _WINDOW_BYTES = 16 << 10
 _SMALL_CHUNK_BYTES = 4_096
 _COUNTS = {b"*%d" % count: count for count in range(1, 1_025)}
@@ -35,12 +37,19 @@ class _Header(NamedTuple):
     end: int
 
 
+class _MeasuredCommand(list[bytes]):
+    """Knows its `size_of`, which takes long to add up for a million arguments."""
+
+    size = 0
+
+
 class CommandParser:
     """Puts commands into `ready`, each as the list of its name and its arguments."""
 
     def __init__(self) -> None:
         self.ready: deque[list[bytes]] = deque()
         self.held_bytes = 0  # The connection counts the commands that it has taken here.
+        self._work = 0
         self.clear()
 
     def clear(self) -> None:
@@ -50,7 +59,7 @@ class CommandParser:
         self._chunk_bytes = 0
         self._wanted = 0  # No progress is possible with fewer bytes than this.
         self._exact_bytes = 0  # The exact path keeps this much input, as splitting has failed.
-        self._arguments: list[bytes] = []
+        self._arguments = _MeasuredCommand()
         self._missing = self._command_bytes = self._ready_bytes = 0
 
     @property
@@ -70,15 +79,24 @@ class CommandParser:
             data = self._chunks.pop() + data
         self._chunks.append(data)
 
+    def begin_turn(self) -> None:
+        self._work = 0
+
+    @property
+    def has_used_turn(self) -> bool:
+        return self._work >= _TURN_ARGUMENTS
+
     def parse(self, *, is_trusted: bool) -> bool:
-        """Refills the empty `ready`, and returns whether it could. Raises ProtocolError."""
-        while not self.ready:
+        """Refills the empty `ready`, and returns whether it could, which it cannot once it
+        `has_used_turn`. Raises ProtocolError."""
+        while not self.ready and self._work < _TURN_ARGUMENTS:
             left = len(self._data) - self._at
             if left + self._chunk_bytes < max(1, self._wanted):
                 break
             if self._chunks and (self._wanted or left < _WINDOW_BYTES):
                 rest = [self._data[self._at :]] if left else []
                 self._data, self._at = b"".join(rest + self._chunks), 0
+                self._work += self._chunk_bytes >> 9
                 self._chunks, self._chunk_bytes = [], 0
             self._wanted = 0
             if self._missing or self._exact_bytes > 0 or not (is_trusted and self._split()):
@@ -105,11 +123,13 @@ class CommandParser:
             return False
         used = len(window) - sum(map(len, lines[at:])) - 2 * (complete - at)
         self._at += used
+        self._work += at // 2
         self._ready_bytes = used + at * _ARGUMENT_OVERHEAD_BYTES // 2
         return True
 
     def _parse_exactly(self, is_trusted: bool) -> None:
-        """Ends with a command, an empty line or `_wanted`."""
+        """Ends with a command, an empty line, `_wanted` or the turn."""
+        self._work += 1
         if not self._missing:
             if self._data[self._at] != ord("*"):
                 self._parse_inline()
@@ -122,13 +142,13 @@ class CommandParser:
                 raise ProtocolError("unauthenticated multibulk length")
             self._missing, self._at = max(0, header.value), header.end
         while self._missing:
-            if not self._parse_argument(is_trusted):
+            if self._work >= _TURN_ARGUMENTS or not self._parse_argument(is_trusted):
                 return
         if self._arguments:
             self.ready.append(self._arguments)
             overhead = _ARGUMENT_OVERHEAD_BYTES * len(self._arguments)
-            self._ready_bytes = self._command_bytes + overhead
-            self._arguments, self._command_bytes = [], 0
+            self._ready_bytes = self._arguments.size = self._command_bytes + overhead
+            self._arguments, self._command_bytes = _MeasuredCommand(), 0
 
     def _parse_argument(self, is_trusted: bool) -> bool:
         data = self._data
@@ -152,6 +172,7 @@ class CommandParser:
         self._at = end + 2
         self._command_bytes += length
         self._missing -= 1
+        self._work += 2 + (length >> 7)
         return True
 
     def _header(self, kind: str) -> _Header | None:
@@ -167,6 +188,7 @@ class CommandParser:
             if arguments:
                 self.ready.append(arguments)
                 self._ready_bytes = end - self._at + _ARGUMENT_OVERHEAD_BYTES * len(arguments)
+            self._work += (end - self._at) // 2
             self._at = end + 1
 
     def _line_end(self, ending: bytes, error: str) -> int:
@@ -181,4 +203,6 @@ class CommandParser:
 
 def size_of(request: list[bytes]) -> int:
     """Returns about how much memory a parsed command takes."""
+    if isinstance(request, _MeasuredCommand):
+        return request.size
     return sum(map(len, request)) + _ARGUMENT_OVERHEAD_BYTES * len(request)

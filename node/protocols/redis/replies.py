@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Any
 
-from node.protocols.redis.handlers import CommandError, Encoded, NullArray, Pairs, Reply
+from node.api.work import Steps
+from node.protocols.redis.handlers import (
+    CommandError,
+    Encoded,
+    EncodedParts,
+    NullArray,
+    Pairs,
+    Reply,
+)
+from node.protocols.redis.pacing import STEP_US, finished
 from node.rpc.errors import refused_of
 
+CONTAINERS = (list, tuple, dict, Pairs)
+_PARTS_PER_STEP, _COPIED_BYTES_MAX = 1_024, 4_096
 # Clients choose their exception by the first word.
 _CODES = {"PERMISSION_DENIED": "NOPERM", "UNAUTHENTICATED": "NOAUTH", "DISK_FULL": "OOM"}
 
@@ -44,40 +56,64 @@ def error_text(failure: BaseException) -> str:
     return f"{code} {error.message}"
 
 
-def encode(reply: Reply, version: int) -> bytes:
-    parts: list[bytes] = []
-    _add(parts.append, reply, version == 3)
-    return b"".join(parts)
+def encode(reply: Reply, version: int) -> Sequence[bytes]:
+    """Returns the pieces of a reply that is short or already encoded."""
+    if type(reply) is EncodedParts:
+        return reply
+    if isinstance(reply, CONTAINERS):
+        return finished(encoding(reply, version))
+    return (_scalar(reply, version == 3),)
 
 
-def _add(add: Callable[[bytes], None], reply: Any, is_resp3: bool) -> None:
-    kind = type(reply)
-    if kind is bytes:
-        add(b"$%d\r\n%b\r\n" % (len(reply), reply))
-    elif kind is Encoded:
-        add(reply)
-    elif isinstance(reply, int):
-        add(b":%d\r\n" % reply)
-    elif isinstance(reply, list | tuple):
-        add((b"~%d\r\n" if kind is Members and is_resp3 else b"*%d\r\n") % len(reply))
-        for element in reply:
-            if type(element) is Encoded:
-                add(element)
+def encoding(reply: Reply, version: int) -> Steps[EncodedParts]:
+    """Encodes a reply of any length."""
+    done, parts, is_resp3 = EncodedParts(), list[bytes](), version == 3
+    open_containers: list[Iterator[Any]] = [iter((reply,))]
+    while open_containers:
+        for one in open_containers[-1]:
+            if len(parts) >= _PARTS_PER_STEP:
+                done.append(b"".join(parts))
+                parts.clear()
+                yield STEP_US
+            if type(one) is EncodedParts:
+                if sum(map(len, one)) < _COPIED_BYTES_MAX:
+                    parts += one
+                else:
+                    done += (b"".join(parts), *one)
+                    parts.clear()
+            elif isinstance(one, CONTAINERS):
+                head, elements = _opened(one, is_resp3)
+                parts.append(head)
+                open_containers.append(elements)
+                break
             else:
-                _add(add, element, is_resp3)
-    elif kind is Pairs and not is_resp3:
-        _add(add, reply.pairs, is_resp3)
-    elif kind is Pairs or isinstance(reply, dict):
-        pairs = reply.pairs if kind is Pairs else reply.items()
-        add(b"%%%d\r\n" % len(pairs) if is_resp3 else b"*%d\r\n" % (2 * len(pairs)))
-        for key, value in pairs:
-            _add(add, key, is_resp3)
-            _add(add, value, is_resp3)
-    else:
-        add(_scalar(reply, is_resp3))
+                parts.append(_scalar(one, is_resp3))
+        else:
+            open_containers.pop()
+    done.append(b"".join(parts))
+    return done
+
+
+def _opened(container: Any, is_resp3: bool) -> tuple[bytes, Iterator[Any]]:
+    """Returns the head of a container, and its elements."""
+    kind = type(container)
+    if kind is Pairs and not is_resp3:
+        container = container.pairs
+    elif kind is Pairs or isinstance(container, dict):
+        pairs = container.pairs if kind is Pairs else container.items()
+        head = b"%%%d\r\n" % len(pairs) if is_resp3 else b"*%d\r\n" % (2 * len(pairs))
+        return head, chain.from_iterable(pairs)
+    head = b"~%d\r\n" if kind is Members and is_resp3 else b"*%d\r\n"
+    return head % len(container), iter(container)
 
 
 def _scalar(reply: Any, is_resp3: bool) -> bytes:
+    if type(reply) is bytes:
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if isinstance(reply, Encoded):
+        return reply
+    if isinstance(reply, int):
+        return b":%d\r\n" % reply
     if reply is None:
         return b"_\r\n" if is_resp3 else b"$-1\r\n"
     if isinstance(reply, NullArray):

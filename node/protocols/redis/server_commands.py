@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from node.api.stream_keys import Topic
 from node.api.topology import REPLICATION_FACTOR
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.connection_commands import REDIS_VERSION
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.key_commands import keys_of_topic
+from node.protocols.redis.pacing import mapped, weighed
 from node.protocols.redis.parser import COMMAND_BYTES_MAX
 from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import Members, Text, status
@@ -20,14 +22,13 @@ _ALL_SECTIONS = {b"all", b"default", b"everything"}
 _CATEGORIES = {"readonly": "@read", "write": "@write", "fast": "@fast", "blocking": "@blocking"}
 
 
-def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
+async def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
     """Needs no other node, because some clients send it on every new connection."""
-    wanted = {name.lower() for name in args} or _ALL_SECTIONS
-    parts = [
-        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in section(session))
-        for title, section in _SECTIONS.items()
-        if title.lower().encode() in wanted or wanted & _ALL_SECTIONS
-    ]
+    wanted, parts = {name.lower() for name in args} or _ALL_SECTIONS, []
+    for title, section in _SECTIONS.items():
+        if title.lower().encode() in wanted or wanted & _ALL_SECTIONS:
+            rows = await _keyspace(session) if section is None else section(session)
+            parts.append(f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in rows))
     return Text("\r\n".join(parts))
 
 
@@ -59,16 +60,22 @@ def _stats(session: ClientSession) -> Iterator[tuple[str, object]]:
     yield "total_error_replies", sum(counted.errors.values())
 
 
-def _keyspace(session: ClientSession) -> Iterator[tuple[str, object]]:
+async def _keyspace(session: ClientSession) -> Iterable[tuple[str, object]]:
     counts: Counter[str] = Counter()
-    for topic in session.keys.known_topics(session.new_context()):
+
+    def count(topic: Topic) -> None:
         counts[topic.name.partition("/")[0]] += len(keys_of_topic(topic))
-    for database in range(DATABASES):
-        if keys := counts[session.namespace_of(database)]:
-            yield f"db{database}", f"keys={keys},expires=0,avg_ttl=0"
+
+    topics = session.keys.known_topics(session.new_context())
+    await session.api.work.run(weighed(count, topics, lambda one: len(one.name) + one.partitions))
+    return [
+        (f"db{database}", f"keys={keys},expires=0,avg_ttl=0")
+        for database in range(DATABASES)
+        if (keys := counts[session.namespace_of(database)])
+    ]
 
 
-_SECTIONS = {
+_SECTIONS: dict[str, Callable[[ClientSession], Iterable[tuple[str, object]]] | None] = {
     "Server": _server,
     "Clients": _clients,
     "Memory": lambda _: (("maxmemory", 0), ("maxmemory_policy", "noeviction")),
@@ -77,7 +84,7 @@ _SECTIONS = {
     "Replication": lambda _: (("role", "master"), ("connected_slaves", 0)),
     "Modules": lambda _: (),
     "Cluster": lambda _: (("cluster_enabled", 0),),
-    "Keyspace": _keyspace,
+    "Keyspace": None,  # It is counted in steps.
 }
 
 
@@ -85,7 +92,7 @@ def _port(session: ClientSession) -> str:
     return session.node.config.redis_listen.rpartition(":")[2] or "0"
 
 
-def _config_get(session: ClientSession, args: Sequence[bytes]) -> Reply:
+async def _config_get(session: ClientSession, args: Sequence[bytes]) -> Reply:
     if len(args) > _PATTERNS_MAX:
         raise CommandError(f"ERR CONFIG GET takes {_PATTERNS_MAX} patterns at most")
     settings = {
@@ -104,7 +111,10 @@ def _config_get(session: ClientSession, args: Sequence[bytes]) -> Reply:
         "slave-read-only": "yes",
         "timeout": 0,
     }
-    patterns = [compile_pattern(pattern.lower()) for pattern in args[1:]]
+    texts = [pattern.lower() for pattern in args[1:]]
+    patterns = await session.api.work.run(
+        weighed(compile_pattern, texts, lambda one: 10 * len(one))
+    )
     return {
         name: str(value)
         for name, value in settings.items()
@@ -162,15 +172,15 @@ def _by_name(session: ClientSession) -> dict[bytes, Command]:
     return {one.name.encode(): one for top in commands for one in (top, *top.subcommands.values())}
 
 
-def _command_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
+async def _command_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
     known = _by_name(session)
     if len(args) > 1_000:
         raise CommandError("ERR COMMAND INFO takes 1000 names at most")
     found = [known.get(name.lower()) for name in args[1:]] or session.shared.table.values()
-    return [None if one is None else _described(one) for one in found]
+    return await session.api.work.run(mapped(lambda one: one and _described(one), found, 50))
 
 
-def _command_list(session: ClientSession, args: Sequence[bytes]) -> Reply:
+async def _command_list(session: ClientSession, args: Sequence[bytes]) -> Reply:
     if args[1:] and [word.lower() for word in args[1:-1]] != [b"filterby", b"pattern"]:
         raise CommandError(SYNTAX)
     pattern = compile_pattern(args[-1].lower() if args[1:] else b"*")

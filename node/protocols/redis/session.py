@@ -16,14 +16,15 @@ from node.protocols.connection.intake import Intake
 from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis.command import Command
-from node.protocols.redis.handlers import CommandError, Reply
-from node.protocols.redis.names import name_of
-from node.protocols.redis.replies import quoted
+from node.protocols.redis.handlers import CommandError, EncodedParts, Reply
+from node.protocols.redis.names import KEY_BYTES_MAX, NAME_US, name_of
+from node.protocols.redis.pacing import mapped
+from node.protocols.redis.replies import CONTAINERS, encoding, quoted
 from node.rpc.errors import RequestRefused, refused_of
 
 DATABASES = 16
 LARGE_READS_MAX = 2
-_PARTITION_KEY = re.compile(rb"(.*)#(0|[1-9][0-9]{0,3})", re.DOTALL)
+_PARTITION_KEY = re.compile(rb"(.{0,%d})#(0|[1-9][0-9]{0,3})" % KEY_BYTES_MAX, re.DOTALL)
 
 
 class Client(Protocol):
@@ -102,7 +103,11 @@ class ClientSession:
             if command.uses_keys:
                 await self.prepare(command.keys_of(request))
             reply = command.handler(self, request[1:])
-            return reply if command.is_local else await reply
+            if not command.is_local:
+                reply = await reply
+            if isinstance(reply, CONTAINERS) and type(reply) is not EncodedParts:
+                return await self.api.work.run(encoding(reply, self.version))
+            return reply
         except Exception as failure:
             return as_reply(failure)
         finally:
@@ -130,7 +135,10 @@ class ClientSession:
         """Learns of new partitions that the keys may name. Raises RequestRefused, also while
         the cluster has nodes that do not support streams."""
         await self.keys.ensure_version()
-        if any(b"#" in key and self._may_be_new_partition(key) for key in keys):
+        marked = [key for key in keys if b"#" in key]
+        if marked and any(
+            await self.api.work.run(mapped(self._may_be_new_partition, marked, NAME_US))
+        ):
             await self.keys.catch_up(self.new_context())
 
     def topic_name(self, key: bytes) -> str:

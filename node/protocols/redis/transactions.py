@@ -10,10 +10,12 @@ import asyncio
 from collections.abc import Sequence
 
 from node.api.stream_groups import GroupRef
+from node.api.work import Steps
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_commands import prepare_xack
-from node.protocols.redis.handlers import OK, CommandError, Encoded, Reply
+from node.protocols.redis.handlers import OK, CommandError, EncodedParts, Reply
+from node.protocols.redis.pacing import mapped
 from node.protocols.redis.parser import size_of
 from node.protocols.redis.replies import encode, error_text, status
 from node.protocols.redis.session import ClientSession, QueuedCommands, as_reply
@@ -32,7 +34,7 @@ _NEUTRAL = ("ping", "echo", "time", "unwatch", "wait", "waitaof")
 # Neither the replies to these nor their effects depend on the pending lists.
 _IGNORING_ACKS = ("xadd", "xdel", "xlen", "xrange", "xrevrange", "xread", "exists", "type", "ttl")
 _ATTEMPTS_MAX = 5
-_COMMANDS_PER_TURN = 256
+_COMMANDS_PER_TURN, _XACKS_PER_TURN = 256, 16
 _QUEUED = status("QUEUED")
 _ABORTED = "EXECABORT Transaction discarded because of"
 
@@ -111,7 +113,7 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
     room, has_written = EXEC_REPLY_BYTES_MAX, False
     for at, (command, request) in enumerate(requests):
         if at not in done and command.name in _ATOMIC:
-            places = _atomic_places(requests, at)
+            places = await session.api.work.run(_atomic_places(requests, at))
             try:
                 results = await _commit(session, [requests[place] for place in places])
             except (CommandError, RequestRefused) as failure:
@@ -123,9 +125,11 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
             reply = CommandError(f"ERR the reply to EXEC exceeds {EXEC_REPLY_BYTES_MAX} bytes")
         else:
             reply = await session.run(command, request)
+            if not command.is_local:  # It may have ended without waiting, but not without work.
+                await asyncio.sleep(0)
         has_written |= "write" in command.flags
-        replies.append(encoded := Encoded(encode(reply, session.version)))
-        room -= len(encoded)
+        replies.append(encoded := EncodedParts(encode(reply, session.version)))
+        room -= sum(map(len, encoded))
         session.client.server.counted.count(command.label)
         if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
             await asyncio.sleep(0)
@@ -144,12 +148,14 @@ def _after_failure(
     return CommandError(f"{_ABORTED}: {error_text(error).removeprefix('ERR ')}")
 
 
-def _atomic_places(requests: Requests, first: int) -> list[int]:
+def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
     places = []
     passed: dict[str, set[bytes]] = {"xadd": set(), "xack": set()}  # keys that each cannot pass
     for at in range(first, len(requests)):
         command, request = requests[at]
         keys = command.keys_of(request)
+        if (at - first) % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1 or len(keys) > 16:
+            yield _COMMANDS_PER_TURN + len(request)
         if command.name in _ATOMIC:
             if keys[0] in passed[command.name]:
                 break
@@ -178,16 +184,19 @@ async def _commit(session: ClientSession, requests: Requests) -> list[Reply]:
 async def _try_commit(session: ClientSession, requests: Requests) -> list[Reply]:
     acks: list[AckRequest] = []
     replies: dict[int, Reply] = {}
-    taken: set[tuple[GroupRef, int]] = set()
+    taken: dict[GroupRef, set[int]] = {}
     for at, (command, request) in enumerate(requests):
         if command.name == "xack":
             try:
-                replies[at], ack = await prepare_xack(session, request[1:], taken)
+                replies[at], prepared = await prepare_xack(session, request[1:], taken)
             except CommandError as error:
                 replies[at] = error
             else:
-                acks += [] if ack is None else [ack]
-    adds = [request[1:] for command, request in requests if command.name == "xadd"]
+                acks += prepared
+            if len(replies) % _XACKS_PER_TURN == 0:
+                await asyncio.sleep(0)
+    xadds = (request for command, request in requests if command.name == "xadd")
+    adds = await session.api.work.run(mapped(lambda request: request[1:], xadds, 1))
     added = iter(await add_atomically(session, adds, acks))
     return [replies[at] if at in replies else next(added) for at in range(len(requests))]
 

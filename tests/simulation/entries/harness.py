@@ -9,7 +9,7 @@ from typing import Any
 
 from node.api.context import RequestContext
 from node.protocols.redis import entry_adding, entry_changes, entry_following, entry_reading
-from node.protocols.redis.handlers import CommandError, Encoded, NullArray, Pairs
+from node.protocols.redis.handlers import CommandError, Encoded, EncodedParts, NullArray, Pairs
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2
@@ -91,6 +91,8 @@ def plain(reply: Any) -> Any:
             raise reply
         case Encoded():
             return _decoded(io.BytesIO(reply))
+        case EncodedParts():
+            return _decoded(io.BytesIO(b"".join(reply)))
         case CommandError():
             return str(reply)
         case NullArray():

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from node.api import stream_groups
-from node.pending import operations, service
+from node.entries import batch, pages
+from node.pending import operations, proposer, window
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 from tests.simulation.backup.harness import play
 from tests.simulation.entries.harness import leading
@@ -128,7 +129,7 @@ def test_blocked_and_polling_readers_write_nothing_and_one_that_left_takes_nothi
 
 @pytest.mark.longer
 def test_large_entries_arrive_in_several_pages(monkeypatch):
-    monkeypatch.setattr(operations, "_PAGE_BYTES", 50)
+    monkeypatch.setattr(pages, "_PAGE_BYTES", 5)
 
     async def scenario(scene):
         redis = await group_of_one(scene)
@@ -147,8 +148,8 @@ def test_large_entries_arrive_in_several_pages(monkeypatch):
 
 
 def test_a_long_list_of_ids_takes_several_steps(monkeypatch):
-    monkeypatch.setattr(service, "STEP_ENTRIES_MAX", 2)
-    monkeypatch.setattr(service, "_DELETED_AT_ONCE_MAX", 2)
+    monkeypatch.setattr(proposer, "STEP_ENTRIES_MAX", 2)
+    monkeypatch.setattr(batch, "DELETED_AT_ONCE_MAX", 2)
 
     async def scenario(scene):
         redis = await group_of_one(scene)
@@ -158,6 +159,28 @@ def test_a_long_list_of_ids_takes_several_steps(monkeypatch):
         assert await redis("XACK s g 1 2 3 3 9") == 3
         assert await redis("XACKDEL s g IDS 3 4 1 5") == [1, -1, 1]
         assert await redis.pending() == {6: ("a", 1)}
+
+    play(scenario)
+
+
+def test_a_large_count_takes_several_steps(monkeypatch):
+    monkeypatch.setattr(proposer, "STEP_ENTRIES_MAX", 4)
+    for module in (window, operations):
+        monkeypatch.setattr(module, "WINDOW_BATCHES", 2)
+
+    async def scenario(scene):
+        redis = await group_of_one(scene)
+        for number in range(1, 21):
+            await redis.fill(1, number)
+        assert await redis.read("a", "COUNT 9") == list(range(1, 10))
+        assert await redis.read("a", "COUNT 7", "1") == list(range(2, 9))
+        claimed = await redis("XAUTOCLAIM s g b 0 0 COUNT 5")
+        assert claimed == [b"6-0", list(map(entry, range(1, 6))), []]
+        claimed = await redis("XAUTOCLAIM s g b 0 5 JUSTID")
+        assert claimed == [b"0-0", [b"%d-0" % n for n in range(5, 10)], []]
+        await redis("XACK s g 1 2 3 4 5 6 7")
+        assert await redis.read("c", "CLAIM 0") == list(range(8, 21))
+        assert await redis.read("d", "CLAIM 0") == [8, 9, 10, 11]
 
     play(scenario)
 

@@ -107,7 +107,7 @@ def test_operators_see_and_release_pending_entries():
 
 def test_a_transaction_acknowledges_and_adds_or_does_neither():
     async def scenario(scene):
-        redis, taken = await made_elsewhere(scene), set()
+        redis, taken = await made_elsewhere(scene), {}
         await redis.fill(3)
         await redis.read("a")
         await redis("XADD out 1 value first")
@@ -115,7 +115,7 @@ def test_a_transaction_acknowledges_and_adds_or_does_neither():
             await prepare_xack(redis, arguments(f"XACK s g 1 {n} 9"), taken) for n in (1, 2)
         ]
         assert [count for count, _ in prepared] == [1, 1]
-        adds, acks = [arguments("XADD out * value done")], [request for _, request in prepared]
+        adds, acks = [arguments("XADD out * value done")], [request for _, (request,) in prepared]
         await add_atomically(redis, adds, acks)
         with pytest.raises(RequestRefused, match="TRANSACTION_ABORTED"):
             await add_atomically(redis, adds, acks)

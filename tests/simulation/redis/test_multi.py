@@ -134,6 +134,7 @@ def test_an_id_that_an_open_transaction_holds_is_refused_only_if_that_commits():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_transactions_that_add_the_same_ids_store_each_once():
     async def scenario(cluster):
         clients, keys = [cluster.connect(n) for n in (1, 2, 3)], ["a", "b", "c"]

@@ -2,11 +2,20 @@
 
 import json
 import struct
+from itertools import chain
 from random import Random
 
 import pytest
 
-from node.protocols.redis.entry_fields import fields_of, record_of, records_of
+from node.protocols.redis import entry_fields
+from node.protocols.redis.entry_fields import (
+    converted_fields,
+    fields_of,
+    fitting_record,
+    record_of,
+    records_of,
+)
+from node.protocols.redis.pacing import finished
 from node.records.batches import batch_of
 from node.records.ingest import BatchLimits, ingest
 from quorumq.v1 import records_pb2 as pb
@@ -65,3 +74,29 @@ def test_the_headers_of_a_dead_letter_follow_the_fields(fields):
 def test_a_record_that_contradicts_its_protocol_data_is_read_as_a_plain_one(form, value):
     record = pb.Record(value=value, protocol_data=b"\x04" + form)
     assert fields_of(record.SerializeToString()) == [b"value", value]
+
+
+@pytest.mark.parametrize("window", [12, 13, 1_000])
+def test_steps_give_the_same_records_and_fields_wherever_they_end(window, monkeypatch):
+    monkeypatch.setattr(entry_fields, "_RUN_BYTES", window)
+    monkeypatch.setattr(entry_fields, "_TEXT_BYTES", window)
+    monkeypatch.setattr(entry_fields, "_RUN_FIELDS", 2)
+    random, texts = Random(window), [*WORDS[2:7], b"\0", b"\1", b"\\u0041", "ä€".encode()]
+    for _ in range(300):
+        words = random.choice([texts, texts, WORDS])
+        lengths = random.choices([1, 1, 9], k=2 * random.randint(1, 4))
+        fields = [b"".join(random.choices(words, k=length)) for length in lengths]
+        record = finished(fitting_record(fields, 1 << 20))
+        assert record == record_of(fields)
+        assert list(chain(*finished(converted_fields(record, list)))) == fields
+
+
+@pytest.mark.parametrize("byte", [b"\0", b'"', b"\n", b"a", b"\xff"])
+@pytest.mark.parametrize("name", [b"data", b"key"])
+def test_whether_an_entry_fits_does_not_depend_on_its_bytes(name, byte):
+    fields = [name, byte * 970]
+    record = finished(fitting_record(fields, 1_000))
+    assert len(record) <= 1_000
+    assert fields_of(record) == fields
+    usual = record_of(fields)
+    assert finished(fitting_record(fields, len(usual))) == usual

@@ -38,6 +38,12 @@ export function Consumers({ subscription }) {
   ];
 }
 
+/** A Redis consumer also loses its node if it stays connected but stops reading.
+ * @param {Api.SessionInfo} session */
+function absence({ session_id }) {
+  return session_id.startsWith("redis:") ? "Not reading" : "Disconnected";
+}
+
 /** A session outlives its connection, and the AMQP, JMS and STOMP consumers of a node share one.
  * @param {{subscription: Api.SubscriptionInfo}} props */
 function Sessions({ subscription: { topic, name, subscription_id, config } }) {
@@ -84,7 +90,7 @@ function Sessions({ subscription: { topic, name, subscription_id, config } }) {
           { label: "Session", cell: (it) => code(it.session_id) },
           {
             label: "Connected to",
-            cell: (it) => (it.node_id ? `Node ${it.node_id}` : badge("warning", "Disconnected")),
+            cell: (it) => (it.node_id ? `Node ${it.node_id}` : badge("warning", absence(it))),
           },
           {
             label: "Partitions",

@@ -1,0 +1,108 @@
+"""Checks that large commands work, and that they leave the event loop to other clients."""
+
+from hashlib import blake2b
+
+import pytest
+
+from node.partition.entries.ids import pack_runs
+from node.protocols.redis.entry_fields import fitting_record
+from node.protocols.redis.entry_options import parse_xadd
+from node.protocols.redis.entry_replies import entry_replies
+from node.protocols.redis.handlers import OPTIONS_MAX
+from node.protocols.redis.pacing import finished
+from node.protocols.redis.parser import CommandParser
+from node.protocols.redis.replies import encoding
+from node.v1.entries_pb2 import EntryPage
+from tests.conformance.delivery_backends import ClusterBackend
+from tests.integration.backups import values
+from tests.simulation.redis.harness import decode_reply, encode_command, simulate
+
+
+def test_an_entry_that_would_be_too_large_as_json_is_stored_as_headers():
+    async def scenario(cluster):
+        client, silence = cluster.connect(), bytes(900)
+        async with await ClusterBackend(cluster).connect() as native:
+            await native.admin.create_topic("s", record_bytes_max=1_000)
+            add = ["XADD", "s", "*", "data", silence]
+            await client.pipeline(["XADD", "s", "*", "data", b"\0"], add, add, add)
+            await client.multi(add, ["XADD", "s", "IDMPAUTO", "p", *add[2:]])
+            assert "the entry has" in str(await client.send(*add, "more", silence))
+            stored = [fields for _, fields in await client.call("XRANGE", "s", "-", "+")]
+            assert stored == [[b"data", b"\0"], *[[b"data", silence]] * 5]
+            assert await values(native, "s") == [b'{"data":"\\u0000"}', *[b""] * 5]
+
+    simulate(scenario, nodes=1)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\n" * 40_000,
+        b"*0\r\n" * 40_000,
+        encode_command(*[""] * 40_000),
+        (b"a " * 9_000 + b"\n") * 5,
+    ],
+    ids=["empty lines", "empty commands", "arguments", "inline words"],
+)
+def test_the_parser_takes_several_turns_for_much_input(data):
+    parser, turns = CommandParser(), 0
+    parser.feed(data)
+    while parser.parse(is_trusted=True) or parser.has_used_turn:
+        parser.ready.clear()
+        if parser.has_used_turn:
+            parser.begin_turn()
+            turns += 1
+    assert (turns >= 4, parser.size) == (True, 0)
+
+
+@pytest.mark.parametrize("field", [b"text", b"\n", b"\xff"])
+def test_many_fields_are_converted_in_many_steps(field):
+    fields = [field] * 20_000
+    record = finished(fitting_record(fields, 1 << 20))
+    page = EntryPage(records=[record], id_runs=pack_runs([1]))
+    for steps in fitting_record(fields, 1 << 20), entry_replies(page), encoding([fields], 2):
+        assert len(list(steps)) >= 5
+    (reply,) = finished(entry_replies(page))
+    assert decode_reply(reply)[0] == [b"0-1", fields]
+
+
+def test_idmpauto_identifies_many_fields_by_their_sorted_pairs():
+    pairs = [(b"%d" % (number * 7 % 3_000), b"v") for number in range(3_000)]
+    args = [b"s", b"IDMPAUTO", b"p", b"*", *(field for pair in pairs for field in pair)]
+    content = b"".join(b"%d,1,%bv" % (len(name), name) for name, _ in sorted(pairs))
+    operand = finished(parse_xadd(args).completed(1 << 20)).operand
+    assert operand[16:] == blake2b(content, digest_size=16).digest()
+
+
+def test_options_are_limited_and_ids_are_not():
+    async def scenario(cluster):
+        client, many = cluster.connect(), OPTIONS_MAX + 1
+        await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+        for command in (
+            ["XADD", "s", *["NOMKSTREAM"] * many, "*", "f", "v"],
+            ["XCLAIM", "s", "g", "c", 0, 1, *["FORCE"] * many],
+            ["XNACK", "s", "g", "FAIL", *["FORCE"] * many, "IDS", 1, 1],
+            ["XRANGE", "s", "-", "+", *["COUNT", 1] * many],
+        ):
+            assert "arguments besides" in str(await client.send(*command))
+        assert await client.call("XDELEX", "s", "IDS", many, *range(many)) == [-1] * many
+
+    simulate(scenario, nodes=1)
+
+
+@pytest.mark.longer
+def test_a_transaction_acknowledges_thousands_of_scattered_entries():
+    async def scenario(cluster):
+        client, count = cluster.connect(), 4_200
+        await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+        await client.pipeline(*[["XADD", "s", "*", "f", "v"]] * count)
+        ((_, entries),) = await client.call("XREADGROUP", "GROUP", "g", "a", "STREAMS", "s", ">")
+        ids = [entry_id for entry_id, _ in entries]
+        await client.call("XCLAIM", "s", "g", "b", 0, *ids[1::4], "JUSTID")
+        assert await client.multi(["XACK", "s", "g", *ids[::2], ids[0]]) == [count // 2]
+        assert await client.call("XGROUP", "DELCONSUMER", "s", "g", "a") == count // 4
+        pending = await client.call("XPENDING", "s", "g", "-", "+", count)
+        assert [row[:2] for row in pending] == [[one, b"b"] for one in ids[1::4]]
+        assert await client.call("XTRIM", "s", "MAXLEN", 0, "ACKED") == count * 3 // 4
+
+    simulate(scenario, nodes=1)
