@@ -159,6 +159,8 @@ class KafkaBatchDecoder:
             rest = timestamp
             if record.headers or not timestamp:
                 rest = self._rest(record.timestamp, timestamp, record.headers)
+            if not offset and (codec := self._header.attributes & batch_format.CODEC_MASK):
+                rest = with_batch_codec(rest, codec)
             key, value = record.key, record.value
             if value is not None:
                 size = len(value)
@@ -167,9 +169,6 @@ class KafkaBatchDecoder:
             encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
             if self._header_count > headers_end:
                 break
-        codec = self._header.attributes & batch_format.CODEC_MASK
-        if codec and encoded and not self._record_count:
-            encoded[0] = with_batch_codec(encoded[0], codec)
         self._record_count += len(encoded)
         self._step_items = len(encoded) + self._header_count - headers_before
         return OpaqueRecordList(records=encoded).SerializeToString()

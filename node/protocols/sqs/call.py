@@ -22,7 +22,7 @@ class SqsCall:
     # Whether queues must be looked up in the current catalog, instead of this node's copy.
     needs_fresh: bool = False
     warnings: list[str] = field(default_factory=list)
-    # This is called once the response has been rendered, or the call has failed.
+    # A call with a large result sets this. It runs when that has been rendered, or has failed.
     on_end: Callable[[], None] | None = None
 
 

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 import orjson
 
 from node.api.work import Steps
-from node.protocols.sqs import query_format
+from node.protocols.sqs import json_format, query_format
 from node.protocols.sqs.errors import SqsError, error_of
 from node.protocols.sqs.identifiers import new_uuid
+from node.protocols.sqs.pacing import append_parts
 from node.protocols.sqs.shapes import Parameters
 from node.rpc.errors import RequestRefused
 
@@ -57,15 +58,20 @@ class SqsResponse:
 
 
 def result_response(
-    request: SqsRequest, operation: str, result: Parameters | None
+    request: SqsRequest, operation: str, result: Parameters | None, *, is_large: bool = False
 ) -> Steps[SqsResponse]:
     """Renders a success. `result` is None for an operation that has no output."""
     request_id = new_uuid()
     body: bytes | bytearray
-    if request.is_json:
-        content_type, body = _JSON, orjson.dumps(result or {})
-    elif request.accepts_json:
-        content_type, body = _QUERY_JSON, query_format.render_json(operation, result, request_id)
+    if request.is_json or request.accepts_json:
+        content_type, document = _JSON, result or {}
+        if not request.is_json:
+            content_type = _QUERY_JSON
+            document = query_format.json_document(operation, result, request_id)
+        if is_large:
+            yield from append_parts(body := bytearray(), json_format.parts_of(document))
+        else:
+            body = orjson.dumps(document)
     else:
         content_type = _XML
         body = yield from query_format.render(operation, result, request_id)

@@ -1,14 +1,15 @@
-"""Parses requests of the JSON 1.0 protocol."""
+"""Parses requests of the JSON 1.0 protocol, and renders large responses in parts."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import orjson
 
 from node.api.work import Steps
 from node.protocols.sqs.errors import SqsError, quoted
-from node.protocols.sqs.pacing import pass_over
+from node.protocols.sqs.pacing import pass_over, slices
 from node.protocols.sqs.shapes import REQUESTS, ListShape, MapShape, Parameters, Shape
 
 _TARGET_PREFIX = "AmazonSQS."
@@ -87,6 +88,26 @@ def _checked(value: Any, shape: Shape, name: str) -> Any:
     if shape is int and kind is float and abs(value) < 2**31 and value.is_integer():
         return int(value)
     raise _malformed(f"A value in {name} has the wrong type.")
+
+
+def parts_of(value: Any) -> Iterator[bytes]:
+    """Yields what `orjson.dumps` returns, which blocks for long on megabytes of quotes."""
+    if isinstance(value, str):
+        yield b'"'
+        yield from (orjson.dumps(part)[1:-1] for part in slices(value))
+        yield b'"'
+    elif isinstance(value, dict) and value:
+        for number, (name, member) in enumerate(value.items()):
+            yield (b"," if number else b"{") + orjson.dumps(name) + b":"
+            yield from parts_of(member)
+        yield b"}"
+    elif isinstance(value, list) and value:
+        for number, item in enumerate(value):
+            yield b"," if number else b"["
+            yield from parts_of(item)
+        yield b"]"
+    else:
+        yield orjson.dumps(value)
 
 
 def _malformed(message: str) -> SqsError:

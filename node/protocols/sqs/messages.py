@@ -55,6 +55,7 @@ TOKEN = re.compile(r"[!-~]{1,128}")
 _FORMAT = b"\x01"
 _DETAILS_AT = len(_FORMAT) + UUID_BYTES
 _DETAILS_BYTES_MAX = 3 << 20  # Escaping can double the size of a message's attributes.
+_KEY_BYTES_MAX = 16 << 10
 _HEADER_US = 10
 _CONTROL_BYTES = bytes(byte for byte in range(32) if NOT_TEXT.match(chr(byte)))
 _BROKER_PREFIX = "quorumq-"
@@ -126,8 +127,7 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
 def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> Steps[StoredMessage]:
     """Returns the message of any record. What SQS cannot represent is encoded or left out."""
     body = record.value
-    yield from pass_over(len(body))
-    text = _text(body)
+    text = yield from _text(body)
     is_base64 = text is None
     if text is None:
         yield from pass_over(len(body))
@@ -138,9 +138,11 @@ def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> S
     if len(record.headers) > ATTRIBUTES_MAX:
         yield _HEADER_US * len(record.headers)
     for header in record.headers:
-        _read_header(header, stored)
-    if key := record.key:
-        message.group_id = yield from _group_id(key)
+        is_text = header.type == pb.HEADER_TYPE_STRING and (yield from _text(header.value))
+        _read_header(header, stored, is_text=bool(is_text))
+    if key := record.key[:_KEY_BYTES_MAX]:
+        group = key.decode("latin-1")
+        message.group_id = group if TOKEN.fullmatch(group) else quote_from_bytes(key)
     payload = payload_of(record, WireProtocol.SQS) or b""
     if payload[:1] == _FORMAT and len(payload) >= _DETAILS_AT:
         message.message_id = payload[1:_DETAILS_AT]
@@ -150,16 +152,6 @@ def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> S
         message.message_id = _derived_id(record, stored, topic, partition, offset)
         message.deduplication_id = record.dedup_id if TOKEN.fullmatch(record.dedup_id) else ""
     return stored
-
-
-def _group_id(key: bytes) -> Steps[str]:
-    if TOKEN.fullmatch(group := key[:STEP_BYTES].decode("latin-1")):
-        return group
-    parts = []
-    for at in range(0, len(key), STEP_BYTES):
-        parts.append(quote_from_bytes(key[at : at + STEP_BYTES]))
-        yield len(parts[-1]) // 32
-    return "".join(parts)
 
 
 def _header_of(attribute: MessageAttribute) -> tuple[pb.HeaderType, bytes, str]:
@@ -178,7 +170,7 @@ def _header_of(attribute: MessageAttribute) -> tuple[pb.HeaderType, bytes, str]:
     return pb.HEADER_TYPE_STRING, value, "String"
 
 
-def _read_header(header: pb.Header, stored: StoredMessage) -> None:
+def _read_header(header: pb.Header, stored: StoredMessage, *, is_text: bool) -> None:
     name, attributes = header.name, stored.message.attributes
     if name.startswith(_LETTER_PREFIX):  # Only the broker can set these, and `reason` comes first.
         name = name.removeprefix(_LETTER_PREFIX)
@@ -186,11 +178,11 @@ def _read_header(header: pb.Header, stored: StoredMessage) -> None:
             stored.dead_letters.append({})
         stored.dead_letters[-1][name] = header.value
     elif header.value and name not in attributes and not name_problem(name):
-        attributes[name] = _attribute_of(header.type, header.value)
+        attributes[name] = _attribute_of(header.type, header.value, is_text=is_text)
 
 
-def _attribute_of(header_type: pb.HeaderType, value: bytes) -> MessageAttribute:
-    if header_type == pb.HEADER_TYPE_STRING and _text(value) is not None:
+def _attribute_of(header_type: pb.HeaderType, value: bytes, *, is_text: bool) -> MessageAttribute:
+    if is_text:
         return MessageAttribute("String", value)
     if header_type in (pb.HEADER_TYPE_INT64, pb.HEADER_TYPE_TIMESTAMP_MS) and len(value) == 8:
         return MessageAttribute("Number", b"%d" % int.from_bytes(value, "big", signed=True))
@@ -230,10 +222,13 @@ def _member(details: dict[str, Any], name: str) -> str:
     return value if isinstance(value, str) and not NOT_TEXT.search(value) else ""
 
 
-def _text(data: bytes) -> str | None:
+def _text(data: bytes) -> Steps[str | None]:
     """Returns None if SQS cannot carry the bytes as text."""
-    if len(data.translate(None, _CONTROL_BYTES)) < len(data):  # NOT_TEXT is many times slower.
-        return None
+    for at in range(0, len(data), STEP_BYTES):
+        part = data[at : at + STEP_BYTES]
+        yield from pass_over(len(part))
+        if len(part.translate(None, _CONTROL_BYTES)) < len(part):  # NOT_TEXT is slower.
+            return None
     try:
         text = data.decode()
     except UnicodeDecodeError:

@@ -91,7 +91,9 @@ class SqsProtocol:
             call = SqsCall(request, parameters, context)
             try:
                 result = await self._run(operation, call)
-                response = await self._work.run(result_response(request, operation, result))
+                is_large = call.on_end is not None
+                steps = result_response(request, operation, result, is_large=is_large)
+                response = await self._work.run(steps)
             finally:
                 if call.on_end is not None:
                     call.on_end()

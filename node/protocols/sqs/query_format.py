@@ -6,11 +6,9 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-import orjson
-
 from node.api.work import Steps
 from node.protocols.sqs.errors import SqsError, invalid, invalid_value, quoted
-from node.protocols.sqs.pacing import STEP_BYTES, pass_over
+from node.protocols.sqs.pacing import STEP_BYTES, append_parts, pass_over, slices
 from node.protocols.sqs.shapes import REQUESTS, ListShape, MapShape, Parameters, Shape, Structure
 
 _FIELDS_MAX = 2_000  # A batch of ten messages with ten attributes each has about 400.
@@ -151,12 +149,8 @@ def _malformed(message: str) -> SqsError:
 def render(operation: str, result: Parameters | None, request_id: str) -> Steps[bytearray]:
     body = bytearray(f"{_DECLARATION}<{operation}Response {_NAMESPACE}>".encode())
     if result:
-        paused_at = 0
-        for part in _elements(f"{operation}Result", result, operation):
-            body += part.encode()
-            if len(body) - paused_at > STEP_BYTES:
-                paused_at = len(body)
-                yield from pass_over(STEP_BYTES)
+        elements = _elements(f"{operation}Result", result, operation)
+        yield from append_parts(body, map(str.encode, elements))
     elif result is not None:
         body += f"<{operation}Result/>".encode()
     body += f"<ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>".encode()
@@ -164,11 +158,11 @@ def render(operation: str, result: Parameters | None, request_id: str) -> Steps[
     return body
 
 
-def render_json(operation: str, result: Parameters | None, request_id: str) -> bytes:
-    """Renders the response to a request that accepts JSON. It is nested like the XML."""
+def json_document(operation: str, result: Parameters | None, request_id: str) -> Parameters:
+    """Returns the response to a request that accepts JSON. It is nested like the XML."""
     members = {} if result is None else {f"{operation}Result": _as_json("", result)}
     members["ResponseMetadata"] = {"RequestId": request_id}
-    return orjson.dumps({f"{operation}Response": members})
+    return {f"{operation}Response": members}
 
 
 def _as_json(name: str, value: Any) -> Any:
@@ -217,8 +211,7 @@ def _elements(name: str, value: Any, operation: str) -> Iterator[str]:
         yield f"<{name}>{_escaped(value)}</{name}>"
     else:
         yield f"<{name}>"
-        for at in range(0, len(value), STEP_BYTES):
-            yield _escaped(value[at : at + STEP_BYTES])
+        yield from map(_escaped, slices(value))
         yield f"</{name}>"
 
 

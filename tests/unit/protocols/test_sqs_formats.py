@@ -235,3 +235,6 @@ def test_a_long_value_is_parsed_and_rendered_in_steps(shift):
     assert len(list(result_response(request, "Any", {"Body": text}))) > 1
     response = completed(result_response(request, "Any", {"Body": text}))
     assert ElementTree.fromstring(response.body).findtext(".//{*}Body") == text
+    result = {"Messages": [{"Body": text + '"', "Count": 1}, {}], "Failed": [], "Id": ""}
+    response = completed(result_response(json_request(b""), "Any", result, is_large=True))
+    assert json.loads(response.body) == result
