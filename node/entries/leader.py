@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from cluster import features
-from cluster.api import NotLeader, Throttled
+from cluster.api import Throttled
 from cluster.interfaces import Engine
 from node.entries import index
 from node.entries.batch import pause_if_large
@@ -39,13 +39,19 @@ from node.records.ingest import Ingested, ingest_steps
 from node.records.steps import reporting
 from node.replica import codec
 from node.replica.local import LocalReplica
+from node.replica.open_transactions import (
+    TRANSACTION_WAIT_S,
+    await_transactions,
+    held_back_records,
+    next_change,
+    removal_blocked,
+)
 from node.replica.store import PartitionStore
 from node.rpc.call import Deadline
 from node.rpc.errors import of_reply
 from node.storage.disk_watch import DiskRoom
 from node.v1 import entries_pb2 as pb
 
-TRANSACTION_WAIT_S = 1.0
 _RETRY_S = 0.25
 
 
@@ -78,9 +84,12 @@ class EntryLeader:
             return pb.EntryResult.FromString(latest.result)  # A full disk must not hide it.
         if change.HasField("add"):
             return await self._add_when_decided(local, request)
+        end = store.machine.entries.added_end
         if not change.HasField("delete"):  # A deletion is retried while its entries are hidden.
             await _await_transactions(store)
         await _find_offsets(store, change)
+        if change.HasField("trim") and store.machine.stable_offset < end:
+            _check_trim_reach(store, change.trim)
         if RefPolicy.ACKED in (change.trim.policy, change.delete.policy):
             add_needed_offset(self._router, local, change)
         command = ChangeEntries(store.stamp(), change.SerializeToString())
@@ -92,7 +101,7 @@ class EntryLeader:
         bounds = unpack_id(request.first_id), unpack_id(request.last_id), request.count_max
         while True:
             page = page_between(store, *bounds, is_reverse=request.is_reverse)
-            if page.records or not await _next_change(store, deadline):
+            if page.records or not await next_change(store, deadline):
                 return page
 
     async def describe(
@@ -214,6 +223,17 @@ async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
                 change.set_id.top_id = pack_id(index.id_at(store, offset) or 0)
 
 
+def _check_trim_reach(store: PartitionStore, trim: pb.EntryTrim) -> None:
+    """Refuses an exact trim that would have to remove entries behind an open transaction."""
+    machine = store.machine
+    if trim.HasField("length_max"):
+        is_short = held_back_records(machine) > trim.length_max
+    else:
+        is_short = trim.offset > machine.stable_offset
+    if is_short and not trim.is_approximate:
+        raise removal_blocked(machine)
+
+
 def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:
     if trim.HasField("id_min"):
         trim.offset = index.offset_after(store, unpack_id(trim.id_min) - 1)
@@ -221,9 +241,8 @@ def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:
 
 async def _await_transactions(store: PartitionStore) -> None:
     """An open transaction hides the acknowledged entries behind it, but rarely for long."""
-    end, deadline = store.machine.entries.added_end, Deadline(TRANSACTION_WAIT_S)
-    while store.machine.stable_offset < end and await _next_change(store, deadline):
-        pass
+    end = store.machine.entries.added_end
+    await await_transactions(store, lambda: store.machine.stable_offset < end)
 
 
 async def _await_any_end(store: PartitionStore, deadline: Deadline) -> None:
@@ -231,7 +250,7 @@ async def _await_any_end(store: PartitionStore, deadline: Deadline) -> None:
     transactions = store.machine.transactions
     deadline, before = Deadline(min(_RETRY_S, deadline.left_s())), transactions.last_ended()
     while transactions.writing and transactions.last_ended() == before:
-        if not await _next_change(store, deadline):
+        if not await next_change(store, deadline):
             return
 
 
@@ -241,20 +260,3 @@ def _wait_or_abort(store: PartitionStore, ref: TransactionRef) -> Exception:
     if any((one.started_ms, one.producer_id) < (ref.started_ms, ref.producer_id) for one in others):
         return of_reply(UNDECIDED)
     return LeaderNotReady(UNDECIDED.message)
-
-
-async def _next_change(store: PartitionStore, deadline: Deadline) -> bool:
-    """Returns False if nothing has changed by the deadline. Raises NotLeader."""
-    if not deadline.left_s():
-        return False
-    term, changed = store.leader_term, asyncio.Event()
-    store.listeners.append(changed.set)
-    try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline.at):
-                await changed.wait()
-    finally:
-        store.listeners.remove(changed.set)
-    if not term or store.leader_term != term:
-        raise NotLeader("leadership was lost meanwhile")
-    return changed.is_set()

@@ -210,8 +210,10 @@ def test_deleting_an_entry_behind_an_open_transaction_waits_or_fails():
         await transaction.flush()
         behind = (await redis("XADD a * n 2")).decode()
         assert await redis("XDEL a 0-1 1") == 1
-        with pytest.raises(RequestRefused, match="open transaction"):
-            await redis(f"XDEL a {behind}")
+        for line in (f"XDEL a {behind}", "XTRIM a MAXLEN 0", f"XTRIM a MINID {2**60}"):
+            with pytest.raises(RequestRefused, match="open transaction"):
+                await redis(line)
+        assert await redis("XTRIM a MAXLEN 1") == await redis("XTRIM a MAXLEN ~ 0") == 0
         deleting = asyncio.ensure_future(redis(f"XDEL a {behind}"))
         assert not (await asyncio.wait([deleting], timeout=3))[0]
         await transaction.abort()
