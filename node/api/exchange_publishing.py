@@ -219,17 +219,20 @@ class ExchangePublisher:
     def is_atomic(self, messages: Sequence[RoutedMessage]) -> bool:
         """Returns whether `store` is all or nothing, so that a commit needs no coordinator.
 
-        That holds for a single copy, unless a full queue would turn it into a dead letter.
+        That holds for a single copy, unless a full queue would turn it into a dead letter, or
+        could still refuse it when it is due.
         """
         if len(messages) != 1 or messages[0].route.extra_copies:
             return False
-        if any(target.dead_letters_refused for target in messages[0].route.targets):
-            return False
+        route, data, _ = messages[0]
+        for target in route.targets:
+            if target.dead_letters_refused or route.delayed or Record.FromString(data).delay_ms:
+                return False
         catalog = self._core.catalog
         return not any(
             (rules := queue_settings(queue.settings).rules) is not None
             and rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
-            for topic in filter(None, map(catalog.topic_by_id, messages[0].route.topic_ids))
+            for topic in filter(None, map(catalog.topic_by_id, route.topic_ids))
             for queue in catalog.queues_of(topic.number)
         )
 

@@ -142,6 +142,17 @@ async def test_a_full_temporary_queue_rolls_a_jms_transaction_back(cluster):
     assert await (await connection.subscribe("q")).bodies(0) == []
 
 
+@jms.simulated()
+async def test_a_lone_delayed_message_of_a_transaction_arrives(cluster):
+    connection, name = cluster.jms(), "temp-queue://ID:a:1"
+    await connection.client.create_temporary(parse_destination(name))
+    connection.client.begin(1)
+    await connection.send(name, "later", properties={"AMQ_SCHEDULED_DELAY": 1_000}, transaction=1)
+    await connection.client.commit(1)
+    leave_no_space(cluster, 1)
+    assert await (await connection.subscribe(name)).bodies(1) == ["later"]
+
+
 def test_a_full_temporary_queue_fails_a_stomp_commit():
     async def scenario(cluster):
         client, other = await cluster.connect(), await cluster.connect()
