@@ -11,6 +11,7 @@ import click
 
 from node.cli import failures
 from node.cli.completion import complete_topic
+from node.cli.jms_bodies import readable_value
 from node.cli.output import ItemPrinter, json_line, record_dict, shown
 from node.cli.session import failed, run, settings_of
 from node.config_values import ValueRefused, parse_duration_ms
@@ -164,7 +165,7 @@ def _value_line(record: Record | ConsumedRecord) -> bytes:
 
 def _table_line(record: Record | ConsumedRecord) -> bytes:
     place = f"{record.partition}:{record.offset}"
-    return f"{place}\t{shown(record.key)}\t{shown(record.value)}".encode()
+    return f"{place}\t{shown(record.key)}\t{shown(readable_value(record))}".encode()
 
 
 def _json_line(record: Record | ConsumedRecord) -> bytes:

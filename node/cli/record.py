@@ -10,6 +10,7 @@ import click
 from node.cli import failures
 from node.cli.completion import complete_topic
 from node.cli.groups import CommandGroup
+from node.cli.jms_bodies import readable_value
 from node.cli.output import Output, as_dict, record_dict, shown_time
 from node.cli.read import parse_start
 from node.cli.session import parse_place, run, settings_of
@@ -64,6 +65,7 @@ def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only:
     shown = record_dict(record)
     output = Output(settings_of(ctx).output)
     if output.form == "table":
+        shown["value"] = readable_value(record)
         shown["timestamp"] = shown_time(record.timestamp_ms)
         shown["append_time"] = shown_time(record.append_time_ms)
         shown["entry_id"] = entry_id

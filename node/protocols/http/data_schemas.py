@@ -94,6 +94,7 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         **_CONTENT | {"priority": integer_schema(0, 255)},  # AMQP has more priorities.
         headers=_array(_response(("name", "type"), **_HEADER)),
         append_time_ms=COUNT,
+        protocol_data_base64=described(BASE64, "Of a JMS message, with the encoding `base64`."),
     ),
     "LeasedRecord": {"allOf": [schema_reference("StoredRecord"), _response(**_LEASED)]},
     "ProduceRequest": _request(

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from node.api.records import HEADERS_MAX, PRIORITY_MAX, DeliveredRecord, decode_delivery
+from node.api.records import (
+    HEADERS_MAX,
+    PRIORITY_MAX,
+    DeliveredRecord,
+    WireProtocol,
+    decode_delivery,
+)
 from node.protocols.http import json_input
 from node.protocols.http.json_input import NUMBER_MAX, JsonObject
 from node.protocols.http.proto_json import base64_json, double_json
@@ -22,7 +28,7 @@ TIME_FIELDS = ("timestamp_ms", "deliver_at_ms", "delay_ms", "expires_at_ms", "tt
 # These describe a stored record. They are ignored, so that what was read can be produced again.
 ASSIGNED_FIELDS = (
     *("topic", "partition", "offset", "append_time_ms"),
-    *("delivery_count", "failed_attempts", "receipt"),
+    *("delivery_count", "failed_attempts", "receipt", "protocol_data_base64"),
 )
 _RECORD_FIELDS = frozenset(
     ("key", "key_base64", "value", "value_base64", "headers", "subject", "dedup_id", "priority")
@@ -136,6 +142,8 @@ def _record_json(
     for name in ("dedup_id", "deliver_at_ms", "expires_at_ms"):
         if value := getattr(record, name):
             fields[name] = value
+    if encoding == "base64" and delivered.record.protocol_data[:1] == WireProtocol.JMS.value:
+        fields["protocol_data_base64"] = base64_json(delivered.record.protocol_data)
     if delivered.receipt:
         fields["delivery_count"] = delivered.delivery_count
         fields["failed_attempts"] = delivered.failed_attempts

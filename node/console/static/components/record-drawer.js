@@ -3,7 +3,7 @@
 import { admin } from "../lib/api.js";
 import { shortName } from "../lib/format.js";
 import { useQuery } from "../lib/query.js";
-import { fromProto, parsePosition, positionText } from "../lib/records.js";
+import { fromProto, parsePosition, positionText, withBody } from "../lib/records.js";
 import { hrefWith, setParams, traceHref, useRoute } from "../lib/router.js";
 import { html } from "../lib/ui.js";
 import { Dialog } from "./dialog.js";
@@ -30,7 +30,7 @@ export function RecordDrawer({ topic, known, actions }) {
   const fetched = useQuery(position && !isComplete ? [topic, position] : null, async (signal) => {
     const body = { topic, ...position, max_message_bytes: RECORD_BYTES_MAX };
     const response = await admin("GetRecord", body, signal);
-    return fromProto(response.record, response);
+    return withBody(fromProto(response.record, response), response.record.protocol_data);
   });
   if (!position) return null;
   const query = found ? { data: { entry_id: fetched.data?.entry_id, ...found } } : fetched;

@@ -31,6 +31,7 @@ export function RecordDetails({ record }) {
     <h3>Attributes</h3>
     ${facts({
       Key: record.key ? code(asText(record.key) ?? preview(record.key)) : "None",
+      "JMS type": record.jms_type,
       Stored: time(record.append_time_ms),
       "Producer's time":
         record.timestamp_ms === record.append_time_ms ? "" : time(record.timestamp_ms),
@@ -81,8 +82,9 @@ function inLocalTime(entry) {
 function Value({ record }) {
   const { params } = useRoute();
   const bytes = record.value;
+  const readable = record.readable ?? bytes;
   const isCut = (bytes?.length ?? 0) > SHOWN_BYTES_MAX;
-  const text = useMemo(() => (bytes ? asText(bytes) : undefined), [bytes]);
+  const text = useMemo(() => (readable ? asText(readable) : undefined), [readable]);
   const tokens = useMemo(() => (text && !isCut ? jsonTokens(text) : undefined), [text]);
   if (!bytes?.length) {
     return html`<h3>Value</h3><p class="muted">The value is ${bytes ? "empty" : "null"}.</p>`;
@@ -100,7 +102,7 @@ function Value({ record }) {
           kind ? html`<span class="json-${kind}">${text}</span>` : text,
         );
   } else {
-    content = format === "hex" ? hexDump(shown) : toText(shown);
+    content = format === "hex" ? hexDump(shown) : toText(record.readable ?? shown);
   }
   return html`<div class="row spread">
       <h3>Value <span class="muted">${size(bytes.length)}</span></h3>

@@ -3,6 +3,7 @@
 import { asText, fromBase64, fromText, preview, toText } from "./bytes.js";
 import { DEATHS_HEADER, latestDeath } from "./deaths.js";
 import { timestamp } from "./format.js";
+import { jmsBody } from "./jms.js";
 
 /** @typedef {object} ShownRecord
  * @property {number} partition
@@ -11,6 +12,8 @@ import { timestamp } from "./format.js";
  * @property {Uint8Array | null} key
  * @property {Uint8Array | null} value
  * @property {{name: string, type: string, text: string, death?: ReturnType<typeof latestDeath>}[]} headers
+ * @property {string} [jms_type]
+ * @property {Uint8Array} [readable] The value as JSON, if its own bytes are not readable.
  * @property {string} [entry_id]
  * @property {string} [subject]
  * @property {string} [dedup_id]
@@ -51,6 +54,16 @@ function bytesText(bytes) {
 function binaryHeader(name, type, bytes) {
   const death = name === DEATHS_HEADER ? latestDeath(bytes) : undefined;
   return { name, type, death, text: death ? death.history.join(", ") : bytesText(bytes) };
+}
+
+/** Adds the readable form of a JMS body.
+ * @param {ShownRecord} record
+ * @param {string | undefined} protocolData In base64.
+ * @returns {Promise<ShownRecord>} */
+export async function withBody(record, protocolData) {
+  const body = protocolData && (await jmsBody(fromBase64(protocolData), record.value));
+  if (!body) return record;
+  return { ...record, jms_type: body.type, readable: body.json ? fromText(body.json) : undefined };
 }
 
 /** Converts a record of the data API that was read with `encoding=base64`.
@@ -136,7 +149,7 @@ export function matcher(search) {
   return (record) =>
     [
       toText(record.key ?? fromText("")),
-      toText(record.value ?? fromText("")),
+      toText(record.readable ?? record.value ?? fromText("")),
       record.subject ?? "",
       record.dedup_id ?? "",
       ...record.headers.map((header) => `${header.name}=${header.text}`),

@@ -2,7 +2,7 @@
 
 import { recordsPath, request } from "./api.js";
 import { useQuery } from "./query.js";
-import { fromDataApi } from "./records.js";
+import { fromDataApi, withBody } from "./records.js";
 import { useState } from "./ui.js";
 
 /** @import { ShownRecord } from "./records.js" */
@@ -96,7 +96,10 @@ class Scan {
       this.#scannedInGroup = 0;
       this.#offsets = "";
     }
-    return page.records.map(fromDataApi);
+    const records = [];
+    for (const it of page.records)
+      records.push(await withBody(fromDataApi(it), it.protocol_data_base64));
+    return records;
   }
 }
 

@@ -263,7 +263,7 @@ function Letters({ topic, group, partitions, listed }) {
             { label: "Given up", cell: (it) => timestamp(it.append_time_ms) },
             numeric("Attempts", (it) => failureOf(it)?.attempts),
             { label: "Key", cell: (it) => previewCell(it.key) },
-            { label: "Value", kind: "wide", cell: (it) => previewCell(it.value) },
+            { label: "Value", kind: "wide", cell: (it) => previewCell(it.readable ?? it.value) },
           ],
         }),
       ),

@@ -11,7 +11,7 @@ import { useTokenPage } from "../components/token-pages.js";
 import { admin } from "../lib/api.js";
 import { enumLabel, NONE, subscriptionName } from "../lib/format.js";
 import { refresh, useQuery } from "../lib/query.js";
-import { fromProto, positionText } from "../lib/records.js";
+import { fromProto, positionText, withBody } from "../lib/records.js";
 import { setParams, traceHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
@@ -49,7 +49,12 @@ async function browse(body, failingOnly, signal) {
     page_token = page.next_page_token;
     if (!page_token || records.length >= (failingOnly ? 50 : 1)) break;
   }
-  const rows = records.map((it) => ({ ...it, shown: it.record && fromProto(it.record, it) }));
+  const rows = await Promise.all(
+    records.map(async (it) => ({
+      ...it,
+      shown: it.record && (await withBody(fromProto(it.record, it), it.record.protocol_data)),
+    })),
+  );
   return { rows, next_page_token: page_token };
 }
 
@@ -121,7 +126,11 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
             numeric("Failures", (it) => it.failed_attempts),
             { label: "Due", cell: (it) => (it.due_at_ms ? when(it.due_at_ms) : NONE) },
             { label: "Key", cell: (it) => content(it.shown?.key) },
-            { label: "Value", kind: "wide", cell: (it) => content(it.shown?.value) },
+            {
+              label: "Value",
+              kind: "wide",
+              cell: (it) => content(it.shown?.readable ?? it.shown?.value),
+            },
             {
               label: "Actions",
               kind: "actions",

@@ -66,7 +66,7 @@ function Browser({ topic, partitions: total }) {
             { label: "Position", cell: recordLink },
             { label: "Stored", cell: (it) => timestamp(it.append_time_ms, true) },
             { label: "Key", cell: (it) => previewCell(it.key) },
-            { label: "Value", kind: "wide", cell: (it) => previewCell(it.value) },
+            { label: "Value", kind: "wide", cell: (it) => previewCell(it.readable ?? it.value) },
             { label: "Size", kind: "number", cell: (it) => size(it.value?.length) },
           ],
         }),

@@ -87,6 +87,30 @@ class _MapReader(WireReader):
             else:
                 self.scalar(inner)
 
+    def expanded(self, tag: int, depth: int = 0) -> object:
+        if tag not in (_MAP, _LIST):
+            return self.scalar(tag)
+        if depth > NESTING_MAX:
+            raise MalformedFrame(f"maps and lists are nested more than {NESTING_MAX} deep")
+        items = [
+            (self.utf() if tag == _MAP else "", self.expanded(self.take(1)[0], depth + 1))
+            for _ in range(self.count())
+        ]
+        return dict(items) if tag == _MAP else [value for _, value in items]
+
+
+def read_body(data: bytes, *, is_map: bool) -> object:
+    """Returns all of a MapMessage as a dict, or of a StreamMessage as a list, for display.
+
+    Raises MalformedFrame.
+    """
+    reader, values = _MapReader(data), list[object]()
+    while reader.at < len(data) and not (is_map and values) and len(values) < VALUES_MAX:
+        values.append(reader.expanded(_MAP if is_map else reader.take(1)[0]))
+    if not values or reader.at < len(data):
+        raise MalformedFrame("the body is empty, or continues after its last value")
+    return values[0] if is_map else values
+
 
 def read_map(data: bytes) -> dict[str, PropertyValue]:
     """Leaves a nested map or list encoded. Raises MalformedFrame."""
