@@ -62,6 +62,12 @@ async def merge_samples(
     for one in merged.topics:
         census.classify(one)
     await asyncio.sleep(0)
+    targets = {one.name for one in merged.topics if one.is_dead_letter_topic}
+    for number, subscription in enumerate(merged.subscriptions if targets else (), start=1):
+        subscription.is_dead_letter_queue = subscription.topic in targets
+        if number % (10 * ITEMS_PER_TURN) == 0:
+            await asyncio.sleep(0)
+    await asyncio.sleep(0)
     merged.topics.sort(key=_topic_rank)
     await asyncio.sleep(0)
     merged.subscriptions.sort(key=_subscription_rank)

@@ -7,6 +7,7 @@ from collections import Counter
 from node.consume.dead_letters.targets import TargetFinder
 from node.metadata.catalog import TopicCatalog
 from node.metadata.topics.model import Subscription, SubscriptionKind
+from node.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.metadata.topics.subscription_settings import queue_settings
 from node.replica.pacing import WorkPace
 from quorumq.v1 import admin_pb2 as pb
@@ -49,7 +50,8 @@ class DeadLetterCensus:
     def classify(self, topic: pb.TopicStatistics) -> None:
         """Sets the topic's flags, and reduces `dead_letter_records` from its unsettled records."""
         name = topic.name
-        if name in self._named:
+        # The sources of ActiveMQ's queue may be temporary, or deleted long before their letters.
+        if name in self._named or name.endswith(f"/{DEAD_LETTER_QUEUE}"):
             topic.is_dead_letter_topic = True
             return
         topic.is_dead_letter_topic = name in self._failed and name not in self._delay_queues

@@ -159,6 +159,9 @@ class AdminApi:
         self.get_statistics = admission.query(
             "GetStatistics", service.statistics.get_statistics, AccessRule(None, "topics")
         )
+        self.get_statistics_history = admission.query(
+            "GetStatisticsHistory", service.history.get_statistics_history, AccessRule(None)
+        )
         # Reasons and origins are headers of the dead letters, and therefore content.
         self.summarize_dead_letters = admission.download(
             "SummarizeDeadLetters",

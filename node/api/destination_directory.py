@@ -12,13 +12,13 @@ from typing import NamedTuple
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects.model import QUEUE_KIND
 from node.metadata.topics.model import Topic, namespace_of
+from node.metadata.topics.names import DEAD_LETTER_QUEUE as DEAD_LETTER_QUEUE
 from node.metadata.topics.names import escape, unescape
 from node.metadata.topics.topic_settings import settings_of
 from node.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.queues.transient.directory import TransientDirectory, TransientTarget
 from node.rpc.errors import RequestRefused
 
-DEAD_LETTER_QUEUE = "ActiveMQ.DLQ"
 # If a queue and a topic have the same name, the later one is stored in a topic with its suffix.
 QUEUE_SUFFIX, TOPIC_SUFFIX = "__queue", "__topic"
 # A subscriber's queue shares its topic, so messages for it alone go to a queue with this suffix.

@@ -85,6 +85,7 @@ RULES = {
     "SummarizeDeadLetters": (CONSUME_TOPIC, {"dead_letter_topic": "shop/jobs"}),
     "TraceRecord": (DESCRIBE_QUEUE, {**TOPIC, "partition": 0, "offset": 0}),
     "GetStatistics": (EVERYONE, {}),
+    "GetStatisticsHistory": (EVERYONE, {}),
     "ListConnections": (EVERYONE, {}),
     "ListConsumers": (EVERYONE, {}),
     "DescribeConnection": (EVERYONE, {}),

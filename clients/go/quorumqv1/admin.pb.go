@@ -10062,6 +10062,7 @@ type SubscriptionStatistics struct {
 	RetentionDroppedRecords uint64                 `protobuf:"varint,14,opt,name=retention_dropped_records,json=retentionDroppedRecords,proto3" json:"retention_dropped_records,omitempty"`
 	ExpiredRecords          uint64                 `protobuf:"varint,15,opt,name=expired_records,json=expiredRecords,proto3" json:"expired_records,omitempty"`
 	PolledPartitions        uint32                 `protobuf:"varint,17,opt,name=polled_partitions,json=polledPartitions,proto3" json:"polled_partitions,omitempty"`
+	IsDeadLetterQueue       bool                   `protobuf:"varint,18,opt,name=is_dead_letter_queue,json=isDeadLetterQueue,proto3" json:"is_dead_letter_queue,omitempty"`
 	IsUnknown               bool                   `protobuf:"varint,30,opt,name=is_unknown,json=isUnknown,proto3" json:"is_unknown,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
@@ -10207,6 +10208,13 @@ func (x *SubscriptionStatistics) GetPolledPartitions() uint32 {
 		return x.PolledPartitions
 	}
 	return 0
+}
+
+func (x *SubscriptionStatistics) GetIsDeadLetterQueue() bool {
+	if x != nil {
+		return x.IsDeadLetterQueue
+	}
+	return false
 }
 
 func (x *SubscriptionStatistics) GetIsUnknown() bool {
@@ -10430,6 +10438,210 @@ func (x *GetStatisticsResponse) GetNowMs() int64 {
 		return x.NowMs
 	}
 	return 0
+}
+
+type GetStatisticsHistoryRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeMs       int64                  `protobuf:"varint,1,opt,name=range_ms,json=rangeMs,proto3" json:"range_ms,omitempty"`
+	EndMs         int64                  `protobuf:"varint,2,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
+	NodeId        uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Topic         string                 `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
+	Subscription  string                 `protobuf:"bytes,5,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetStatisticsHistoryRequest) Reset() {
+	*x = GetStatisticsHistoryRequest{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetStatisticsHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetStatisticsHistoryRequest) ProtoMessage() {}
+
+func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
+func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+}
+
+func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
+	if x != nil {
+		return x.RangeMs
+	}
+	return 0
+}
+
+func (x *GetStatisticsHistoryRequest) GetEndMs() int64 {
+	if x != nil {
+		return x.EndMs
+	}
+	return 0
+}
+
+func (x *GetStatisticsHistoryRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *GetStatisticsHistoryRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *GetStatisticsHistoryRequest) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+type GetStatisticsHistoryResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	StartMs       int64                  `protobuf:"varint,1,opt,name=start_ms,json=startMs,proto3" json:"start_ms,omitempty"`
+	StepMs        int64                  `protobuf:"varint,2,opt,name=step_ms,json=stepMs,proto3" json:"step_ms,omitempty"`
+	IsRecorded    []bool                 `protobuf:"varint,3,rep,packed,name=is_recorded,json=isRecorded,proto3" json:"is_recorded,omitempty"`
+	Series        []*StatisticsSeries    `protobuf:"bytes,4,rep,name=series,proto3" json:"series,omitempty"`
+	NowMs         int64                  `protobuf:"varint,5,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetStatisticsHistoryResponse) Reset() {
+	*x = GetStatisticsHistoryResponse{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetStatisticsHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetStatisticsHistoryResponse) ProtoMessage() {}
+
+func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
+func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+}
+
+func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
+	if x != nil {
+		return x.StartMs
+	}
+	return 0
+}
+
+func (x *GetStatisticsHistoryResponse) GetStepMs() int64 {
+	if x != nil {
+		return x.StepMs
+	}
+	return 0
+}
+
+func (x *GetStatisticsHistoryResponse) GetIsRecorded() []bool {
+	if x != nil {
+		return x.IsRecorded
+	}
+	return nil
+}
+
+func (x *GetStatisticsHistoryResponse) GetSeries() []*StatisticsSeries {
+	if x != nil {
+		return x.Series
+	}
+	return nil
+}
+
+func (x *GetStatisticsHistoryResponse) GetNowMs() int64 {
+	if x != nil {
+		return x.NowMs
+	}
+	return 0
+}
+
+type StatisticsSeries struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Values        []float64              `protobuf:"fixed64,2,rep,packed,name=values,proto3" json:"values,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatisticsSeries) Reset() {
+	*x = StatisticsSeries{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatisticsSeries) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatisticsSeries) ProtoMessage() {}
+
+func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
+func (*StatisticsSeries) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+}
+
+func (x *StatisticsSeries) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StatisticsSeries) GetValues() []float64 {
+	if x != nil {
+		return x.Values
+	}
+	return nil
 }
 
 var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
@@ -11420,7 +11632,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\x12)\n" +
 	"\x10withheld_records\x18\f \x01(\x04R\x0fwithheldRecords\x12X\n" +
 	"\x14blocking_transaction\x18\r \x01(\v2 .quorumq.v1.PartitionTransactionH\x00R\x13blockingTransaction\x88\x01\x01B\x17\n" +
-	"\x15_blocking_transaction\"\xc0\x05\n" +
+	"\x15_blocking_transaction\"\xf1\x05\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -11439,7 +11651,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x11dead_letter_topic\x18\r \x01(\tR\x0fdeadLetterTopic\x12:\n" +
 	"\x19retention_dropped_records\x18\x0e \x01(\x04R\x17retentionDroppedRecords\x12'\n" +
 	"\x0fexpired_records\x18\x0f \x01(\x04R\x0eexpiredRecords\x12+\n" +
-	"\x11polled_partitions\x18\x11 \x01(\rR\x10polledPartitions\x12\x1d\n" +
+	"\x11polled_partitions\x18\x11 \x01(\rR\x10polledPartitions\x12/\n" +
+	"\x14is_dead_letter_queue\x18\x12 \x01(\bR\x11isDeadLetterQueue\x12\x1d\n" +
 	"\n" +
 	"is_unknown\x18\x1e \x01(\bR\tisUnknown\"\xe6\x03\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
@@ -11464,7 +11677,23 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rsubscriptions\x18\x04 \x03(\v2\".quorumq.v1.SubscriptionStatisticsR\rsubscriptions\x124\n" +
 	"\x06totals\x18\x05 \x01(\v2\x1c.quorumq.v1.StatisticsTotalsR\x06totals\x12\"\n" +
 	"\rsample_age_ms\x18\x06 \x01(\x03R\vsampleAgeMs\x12\x15\n" +
-	"\x06now_ms\x18\a \x01(\x03R\x05nowMs*k\n" +
+	"\x06now_ms\x18\a \x01(\x03R\x05nowMs\"\xa2\x01\n" +
+	"\x1bGetStatisticsHistoryRequest\x12\x19\n" +
+	"\brange_ms\x18\x01 \x01(\x03R\arangeMs\x12\x15\n" +
+	"\x06end_ms\x18\x02 \x01(\x03R\x05endMs\x12\x17\n" +
+	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05topic\x18\x04 \x01(\tR\x05topic\x12\"\n" +
+	"\fsubscription\x18\x05 \x01(\tR\fsubscription\"\xc0\x01\n" +
+	"\x1cGetStatisticsHistoryResponse\x12\x19\n" +
+	"\bstart_ms\x18\x01 \x01(\x03R\astartMs\x12\x17\n" +
+	"\astep_ms\x18\x02 \x01(\x03R\x06stepMs\x12\x1f\n" +
+	"\vis_recorded\x18\x03 \x03(\bR\n" +
+	"isRecorded\x124\n" +
+	"\x06series\x18\x04 \x03(\v2\x1c.quorumq.v1.StatisticsSeriesR\x06series\x12\x15\n" +
+	"\x06now_ms\x18\x05 \x01(\x03R\x05nowMs\">\n" +
+	"\x10StatisticsSeries\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06values\x18\x02 \x03(\x01R\x06values*k\n" +
 	"\rDedupOverflow\x12\x1e\n" +
 	"\x1aDEDUP_OVERFLOW_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bDEDUP_OVERFLOW_EVICT_OLDEST\x10\x01\x12\x19\n" +
@@ -11552,7 +11781,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1eWAIT_REASON_BEHIND_TRANSACTION\x10\x0e\x12\x18\n" +
 	"\x14WAIT_REASON_PREPARED\x10\x0f\x12\x1c\n" +
 	"\x18WAIT_REASON_NOT_SELECTED\x10\x10\x12\x1a\n" +
-	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\xeb\x1c\n" +
+	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\xd6\x1d\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -11585,7 +11814,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\aRedrive\x12\x1a.quorumq.v1.RedriveRequest\x1a\x1b.quorumq.v1.RedriveResponse\x12i\n" +
 	"\x14SummarizeDeadLetters\x12'.quorumq.v1.SummarizeDeadLettersRequest\x1a(.quorumq.v1.SummarizeDeadLettersResponse\x12N\n" +
 	"\vTraceRecord\x12\x1e.quorumq.v1.TraceRecordRequest\x1a\x1f.quorumq.v1.TraceRecordResponse\x12T\n" +
-	"\rGetStatistics\x12 .quorumq.v1.GetStatisticsRequest\x1a!.quorumq.v1.GetStatisticsResponse\x12Z\n" +
+	"\rGetStatistics\x12 .quorumq.v1.GetStatisticsRequest\x1a!.quorumq.v1.GetStatisticsResponse\x12i\n" +
+	"\x14GetStatisticsHistory\x12'.quorumq.v1.GetStatisticsHistoryRequest\x1a(.quorumq.v1.GetStatisticsHistoryResponse\x12Z\n" +
 	"\x0fListConnections\x12\".quorumq.v1.ListConnectionsRequest\x1a#.quorumq.v1.ListConnectionsResponse\x12T\n" +
 	"\rListConsumers\x12 .quorumq.v1.ListConsumersRequest\x1a!.quorumq.v1.ListConsumersResponse\x12c\n" +
 	"\x12DescribeConnection\x12%.quorumq.v1.DescribeConnectionRequest\x1a&.quorumq.v1.DescribeConnectionResponse\x12Z\n" +
@@ -11620,7 +11850,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 134)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 137)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(ReplicaRole)(0),                      // 1: quorumq.v1.ReplicaRole
@@ -11762,33 +11992,36 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*SubscriptionStatistics)(nil),        // 137: quorumq.v1.SubscriptionStatistics
 	(*StatisticsTotals)(nil),              // 138: quorumq.v1.StatisticsTotals
 	(*GetStatisticsResponse)(nil),         // 139: quorumq.v1.GetStatisticsResponse
-	nil,                                   // 140: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 141: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 142: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 143: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 144: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 145: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 146: quorumq.v1.Leader
-	(*Error)(nil),                         // 147: quorumq.v1.Error
-	(*QueueConfig)(nil),                   // 148: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 149: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),               // 150: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 151: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 152: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 153: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 154: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 155: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 156: quorumq.v1.Feature
-	(Codec)(0),                            // 157: quorumq.v1.Codec
-	(*Limit)(nil),                         // 158: quorumq.v1.Limit
-	(*ListConnectionsRequest)(nil),        // 159: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 160: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 161: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 162: quorumq.v1.CloseConnectionRequest
-	(*ListConnectionsResponse)(nil),       // 163: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 164: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 165: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 166: quorumq.v1.CloseConnectionResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 140: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 141: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 142: quorumq.v1.StatisticsSeries
+	nil,                                   // 143: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 144: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 145: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 146: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 147: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 148: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 149: quorumq.v1.Leader
+	(*Error)(nil),                         // 150: quorumq.v1.Error
+	(*QueueConfig)(nil),                   // 151: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 152: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),               // 153: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 154: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 155: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 156: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 157: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 158: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 159: quorumq.v1.Feature
+	(Codec)(0),                            // 160: quorumq.v1.Codec
+	(*Limit)(nil),                         // 161: quorumq.v1.Limit
+	(*ListConnectionsRequest)(nil),        // 162: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 163: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 164: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 165: quorumq.v1.CloseConnectionRequest
+	(*ListConnectionsResponse)(nil),       // 166: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 167: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 168: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 169: quorumq.v1.CloseConnectionResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -11796,97 +12029,97 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	11,  // 2: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	12,  // 3: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	11,  // 4: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	145, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	148, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	12,  // 6: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	1,   // 7: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	146, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	149, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	20,  // 9: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	147, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	150, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	22,  // 11: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
 	12,  // 12: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	21,  // 13: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	12,  // 14: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	2,   // 15: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	148, // 16: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	148, // 17: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	151, // 16: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	151, // 17: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	26,  // 18: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
 	26,  // 19: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	149, // 20: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	152, // 20: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	27,  // 21: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	26,  // 22: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	145, // 23: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	148, // 23: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	27,  // 24: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	147, // 25: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	150, // 25: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	22,  // 26: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
 	27,  // 27: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	35,  // 28: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
 	27,  // 29: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
 	41,  // 30: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
 	35,  // 31: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	147, // 32: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	150, // 32: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
 	39,  // 33: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
 	39,  // 34: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
 	40,  // 35: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
 	42,  // 36: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	146, // 37: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	149, // 37: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
 	49,  // 38: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	147, // 39: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	150, // 40: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	150, // 39: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	153, // 40: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
 	48,  // 41: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
 	50,  // 42: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	146, // 43: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	149, // 44: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	149, // 43: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	152, // 44: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
 	52,  // 45: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	151, // 46: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	147, // 47: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	154, // 46: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	150, // 47: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
 	54,  // 48: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	152, // 49: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	155, // 49: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
 	58,  // 50: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
 	58,  // 51: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
 	62,  // 52: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	153, // 53: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	156, // 53: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
 	65,  // 54: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
 	67,  // 55: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
 	71,  // 56: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	149, // 57: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	149, // 58: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	152, // 57: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	152, // 58: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
 	75,  // 59: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	154, // 60: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	157, // 60: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	3,   // 61: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	149, // 62: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	152, // 62: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
 	3,   // 63: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	152, // 64: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	155, // 64: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
 	81,  // 65: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
 	83,  // 66: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	155, // 67: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	158, // 67: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
 	85,  // 68: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
 	88,  // 69: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
 	58,  // 70: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
 	108, // 71: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
 	4,   // 72: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	140, // 73: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	143, // 73: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
 	92,  // 74: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
 	4,   // 75: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	156, // 76: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	146, // 77: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	159, // 76: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	149, // 77: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
 	91,  // 78: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
 	94,  // 79: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
 	93,  // 80: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	157, // 81: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	158, // 82: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	160, // 81: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	161, // 82: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
 	108, // 83: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
 	108, // 84: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
 	108, // 85: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
 	108, // 86: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	146, // 87: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	146, // 88: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	149, // 87: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	149, // 88: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
 	5,   // 89: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
 	6,   // 90: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	147, // 91: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	150, // 91: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
 	108, // 92: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
 	108, // 93: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
 	108, // 94: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	147, // 95: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	150, // 95: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
 	58,  // 96: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
 	117, // 97: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
 	115, // 98: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
@@ -11895,7 +12128,7 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	122, // 101: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
 	115, // 102: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
 	7,   // 103: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	152, // 104: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	155, // 104: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
 	123, // 105: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
 	124, // 106: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
 	125, // 107: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
@@ -11910,14 +12143,14 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	128, // 116: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
 	127, // 117: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
 	129, // 118: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	141, // 119: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	142, // 120: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	144, // 119: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	145, // 120: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
 	132, // 121: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
 	132, // 122: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
 	132, // 123: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
 	134, // 124: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	143, // 125: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	144, // 126: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	146, // 125: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	147, // 126: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
 	22,  // 127: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
 	2,   // 128: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
 	133, // 129: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
@@ -11925,97 +12158,100 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	136, // 131: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
 	137, // 132: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
 	138, // 133: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 134: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 135: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 136: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 137: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	24,  // 138: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	28,  // 139: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	30,  // 140: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	32,  // 141: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	34,  // 142: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	37,  // 143: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	43,  // 144: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	45,  // 145: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	47,  // 146: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	53,  // 147: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	56,  // 148: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	59,  // 149: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	61,  // 150: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	64,  // 151: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	68,  // 152: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	70,  // 153: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	73,  // 154: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	76,  // 155: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	78,  // 156: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	80,  // 157: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	84,  // 158: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	87,  // 159: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	116, // 160: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	120, // 161: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	131, // 162: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	159, // 163: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	160, // 164: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	161, // 165: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	162, // 166: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	90,  // 167: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	96,  // 168: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	98,  // 169: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	100, // 170: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	102, // 171: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	104, // 172: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	106, // 173: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	109, // 174: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	111, // 175: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	113, // 176: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 177: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 178: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 179: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	23,  // 180: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	25,  // 181: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	29,  // 182: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	31,  // 183: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	33,  // 184: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	36,  // 185: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	38,  // 186: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	44,  // 187: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	46,  // 188: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	51,  // 189: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	55,  // 190: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	57,  // 191: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	60,  // 192: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	63,  // 193: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	66,  // 194: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	69,  // 195: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	72,  // 196: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	74,  // 197: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	77,  // 198: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	79,  // 199: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	82,  // 200: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	86,  // 201: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	89,  // 202: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	118, // 203: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	121, // 204: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	139, // 205: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	163, // 206: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	164, // 207: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	165, // 208: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	166, // 209: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	95,  // 210: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	97,  // 211: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	99,  // 212: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	101, // 213: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	103, // 214: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	105, // 215: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	107, // 216: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	110, // 217: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	112, // 218: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	114, // 219: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	177, // [177:220] is the sub-list for method output_type
-	134, // [134:177] is the sub-list for method input_type
-	134, // [134:134] is the sub-list for extension type_name
-	134, // [134:134] is the sub-list for extension extendee
-	0,   // [0:134] is the sub-list for field type_name
+	142, // 134: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	13,  // 135: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 136: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 137: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 138: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	24,  // 139: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	28,  // 140: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	30,  // 141: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	32,  // 142: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	34,  // 143: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	37,  // 144: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	43,  // 145: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	45,  // 146: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	47,  // 147: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	53,  // 148: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	56,  // 149: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	59,  // 150: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	61,  // 151: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	64,  // 152: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	68,  // 153: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	70,  // 154: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	73,  // 155: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	76,  // 156: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	78,  // 157: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	80,  // 158: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	84,  // 159: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	87,  // 160: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	116, // 161: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	120, // 162: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	131, // 163: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	140, // 164: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	162, // 165: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	163, // 166: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	164, // 167: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	165, // 168: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	90,  // 169: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	96,  // 170: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	98,  // 171: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	100, // 172: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	102, // 173: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	104, // 174: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	106, // 175: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	109, // 176: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	111, // 177: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	113, // 178: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 179: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 180: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 181: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	23,  // 182: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	25,  // 183: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	29,  // 184: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	31,  // 185: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	33,  // 186: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	36,  // 187: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	38,  // 188: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	44,  // 189: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	46,  // 190: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	51,  // 191: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	55,  // 192: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	57,  // 193: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	60,  // 194: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	63,  // 195: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	66,  // 196: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	69,  // 197: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	72,  // 198: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	74,  // 199: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	77,  // 200: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	79,  // 201: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	82,  // 202: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	86,  // 203: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	89,  // 204: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	118, // 205: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	121, // 206: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	139, // 207: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	141, // 208: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	166, // 209: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	167, // 210: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	168, // 211: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	169, // 212: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	95,  // 213: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	97,  // 214: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	99,  // 215: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	101, // 216: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	103, // 217: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	105, // 218: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	107, // 219: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	110, // 220: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	112, // 221: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	114, // 222: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	179, // [179:223] is the sub-list for method output_type
+	135, // [135:179] is the sub-list for method input_type
+	135, // [135:135] is the sub-list for extension type_name
+	135, // [135:135] is the sub-list for extension extendee
+	0,   // [0:135] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -12093,7 +12329,7 @@ func file_quorumq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      11,
-			NumMessages:   134,
+			NumMessages:   137,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

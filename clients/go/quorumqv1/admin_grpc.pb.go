@@ -48,6 +48,7 @@ const (
 	AdminService_SummarizeDeadLetters_FullMethodName  = "/quorumq.v1.AdminService/SummarizeDeadLetters"
 	AdminService_TraceRecord_FullMethodName           = "/quorumq.v1.AdminService/TraceRecord"
 	AdminService_GetStatistics_FullMethodName         = "/quorumq.v1.AdminService/GetStatistics"
+	AdminService_GetStatisticsHistory_FullMethodName  = "/quorumq.v1.AdminService/GetStatisticsHistory"
 	AdminService_ListConnections_FullMethodName       = "/quorumq.v1.AdminService/ListConnections"
 	AdminService_ListConsumers_FullMethodName         = "/quorumq.v1.AdminService/ListConsumers"
 	AdminService_DescribeConnection_FullMethodName    = "/quorumq.v1.AdminService/DescribeConnection"
@@ -97,6 +98,7 @@ type AdminServiceClient interface {
 	SummarizeDeadLetters(ctx context.Context, in *SummarizeDeadLettersRequest, opts ...grpc.CallOption) (*SummarizeDeadLettersResponse, error)
 	TraceRecord(ctx context.Context, in *TraceRecordRequest, opts ...grpc.CallOption) (*TraceRecordResponse, error)
 	GetStatistics(ctx context.Context, in *GetStatisticsRequest, opts ...grpc.CallOption) (*GetStatisticsResponse, error)
+	GetStatisticsHistory(ctx context.Context, in *GetStatisticsHistoryRequest, opts ...grpc.CallOption) (*GetStatisticsHistoryResponse, error)
 	ListConnections(ctx context.Context, in *ListConnectionsRequest, opts ...grpc.CallOption) (*ListConnectionsResponse, error)
 	ListConsumers(ctx context.Context, in *ListConsumersRequest, opts ...grpc.CallOption) (*ListConsumersResponse, error)
 	DescribeConnection(ctx context.Context, in *DescribeConnectionRequest, opts ...grpc.CallOption) (*DescribeConnectionResponse, error)
@@ -411,6 +413,16 @@ func (c *adminServiceClient) GetStatistics(ctx context.Context, in *GetStatistic
 	return out, nil
 }
 
+func (c *adminServiceClient) GetStatisticsHistory(ctx context.Context, in *GetStatisticsHistoryRequest, opts ...grpc.CallOption) (*GetStatisticsHistoryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetStatisticsHistoryResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetStatisticsHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ListConnections(ctx context.Context, in *ListConnectionsRequest, opts ...grpc.CallOption) (*ListConnectionsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListConnectionsResponse)
@@ -584,6 +596,7 @@ type AdminServiceServer interface {
 	SummarizeDeadLetters(context.Context, *SummarizeDeadLettersRequest) (*SummarizeDeadLettersResponse, error)
 	TraceRecord(context.Context, *TraceRecordRequest) (*TraceRecordResponse, error)
 	GetStatistics(context.Context, *GetStatisticsRequest) (*GetStatisticsResponse, error)
+	GetStatisticsHistory(context.Context, *GetStatisticsHistoryRequest) (*GetStatisticsHistoryResponse, error)
 	ListConnections(context.Context, *ListConnectionsRequest) (*ListConnectionsResponse, error)
 	ListConsumers(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error)
 	DescribeConnection(context.Context, *DescribeConnectionRequest) (*DescribeConnectionResponse, error)
@@ -694,6 +707,9 @@ func (UnimplementedAdminServiceServer) TraceRecord(context.Context, *TraceRecord
 }
 func (UnimplementedAdminServiceServer) GetStatistics(context.Context, *GetStatisticsRequest) (*GetStatisticsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetStatistics not implemented")
+}
+func (UnimplementedAdminServiceServer) GetStatisticsHistory(context.Context, *GetStatisticsHistoryRequest) (*GetStatisticsHistoryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetStatisticsHistory not implemented")
 }
 func (UnimplementedAdminServiceServer) ListConnections(context.Context, *ListConnectionsRequest) (*ListConnectionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListConnections not implemented")
@@ -1280,6 +1296,24 @@ func _AdminService_GetStatistics_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_GetStatisticsHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetStatisticsHistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetStatisticsHistory(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetStatisticsHistory_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetStatisticsHistory(ctx, req.(*GetStatisticsHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ListConnections_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListConnectionsRequest)
 	if err := dec(in); err != nil {
@@ -1654,6 +1688,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetStatistics",
 			Handler:    _AdminService_GetStatistics_Handler,
+		},
+		{
+			MethodName: "GetStatisticsHistory",
+			Handler:    _AdminService_GetStatisticsHistory_Handler,
 		},
 		{
 			MethodName: "ListConnections",

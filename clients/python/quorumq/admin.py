@@ -557,6 +557,25 @@ class Admin(ServiceCalls):
         request = pb.GetStatisticsRequest(topics=topics, max_items=max_items)
         return await self._call(methods.GET_STATISTICS, request)
 
+    async def get_statistics_history(
+        self,
+        topic: str = "",
+        subscription: str = "",
+        *,
+        node_id: int = 0,
+        range_ms: int = 3_600_000,
+        end_ms: int = 0,
+    ) -> pb.GetStatisticsHistoryResponse:
+        """Returns past rates, latencies and backlogs of the cluster, or of one of its parts."""
+        request = pb.GetStatisticsHistoryRequest(
+            topic=topic,
+            subscription=subscription,
+            node_id=node_id,
+            range_ms=range_ms,
+            end_ms=end_ms,
+        )
+        return await self._call(methods.GET_STATISTICS_HISTORY, request)
+
     async def commit(
         self,
         topic: str,

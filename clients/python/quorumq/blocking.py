@@ -117,6 +117,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     summarize_dead_letters = waiting(Admin.summarize_dead_letters)
     trace = waiting(Admin.trace)
     get_statistics = waiting(Admin.get_statistics)
+    get_statistics_history = waiting(Admin.get_statistics_history)
     commit = waiting(Admin.commit)
     positions = waiting(Admin.positions)
     list_transactions = waiting(Admin.list_transactions)

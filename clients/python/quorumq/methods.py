@@ -129,6 +129,9 @@ SUMMARIZE_DEAD_LETTERS = _repeatable(
 )
 TRACE_RECORD = _repeatable(admin.TraceRecordRequest, admin.TraceRecordResponse)
 GET_STATISTICS = _repeatable(admin.GetStatisticsRequest, admin.GetStatisticsResponse)
+GET_STATISTICS_HISTORY = _repeatable(
+    admin.GetStatisticsHistoryRequest, admin.GetStatisticsHistoryResponse
+)
 LIST_CONNECTIONS = _repeatable(
     connections.ListConnectionsRequest, connections.ListConnectionsResponse
 )

@@ -11,6 +11,7 @@ from node.metadata.topics.model import is_short_name
 from node.rpc.errors import RequestRefused
 
 NAME_BYTES_MAX = 1_000
+DEAD_LETTER_QUEUE = "ActiveMQ.DLQ"  # of JMS and STOMP clients, in each namespace
 
 _ESCAPED, _HASHED = ".esc", ".sha"
 _LENGTH_MAX = 200

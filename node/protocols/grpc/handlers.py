@@ -91,6 +91,7 @@ def _admin(admin: AdminApi) -> _Table:
         (methods.SUMMARIZE_DEAD_LETTERS, admin.summarize_dead_letters),
         (methods.TRACE_RECORD, admin.trace_record),
         (methods.GET_STATISTICS, admin.get_statistics),
+        (methods.GET_STATISTICS_HISTORY, admin.get_statistics_history),
         (methods.LIST_CONNECTIONS, admin.list_connections),
         (methods.LIST_CONSUMERS, admin.list_consumers),
         (methods.DESCRIBE_CONNECTION, admin.describe_connection),

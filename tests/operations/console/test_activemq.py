@@ -1,16 +1,19 @@
 """The console declares a queue for JMS and STOMP clients, and shows their consumers."""
 
 import asyncio
+import zlib
 from contextlib import closing
 
 import pytest_asyncio
 from playwright.async_api import expect
 
+from node.filters.java_values import JavaFloat
 from node.local_cluster import LocalCluster
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame
+from node.protocols.activemq.openwire.primitive_maps import write_map
 from tests.activemq.stomp.peer import peers
-from tests.simulation.openwire.client import wire_format
+from tests.simulation.openwire.client import text_content, wire_format
 
 MARKUP = "<b>eu</b>"
 SELECTOR = f"region = '{MARKUP}'"
@@ -82,3 +85,52 @@ async def test_consumers_show_their_selectors_groups_and_connections(console, cl
             details = console.main.get_by_label("Details")
             await expect(details).to_contain_text(f"Client name{MARKUP}")
             await expect(details).to_contain_text("Heartbeat30 s")
+
+
+async def jms_send(endpoint, queue, messages):
+    """Sends triples of a message class, its content and whether to compress that."""
+    _, writer = await asyncio.open_connection(*endpoint.split(":"))
+    producer = c.ProducerId("ID:sender", 1, 1)
+    writer.write(encode_frame(wire_format(inactivity_ms=30_000)))
+    writer.write(encode_frame(c.OpenConnection(c.ConnectionId("ID:sender"))))
+    for number, (kind, content, is_compressed) in enumerate(messages, start=1):
+        message = kind(
+            producer,
+            c.WireQueue(queue),
+            message_id=c.MessageId(None, producer, number),
+            content=zlib.compress(content) if is_compressed else content,
+            is_compressed=is_compressed,
+        )
+        writer.write(encode_frame(message))
+    return writer
+
+
+async def test_the_bodies_of_dead_letters_are_readable_and_nothing_suggests_deleting_them(
+    console, cluster
+):
+    order = write_map({"order": 2**60 + 1, "city": MARKUP, "weight": JavaFloat(0.1)})
+    stream = b"\x01\x01\x09\x00\x06\xed\xa0\xbd\xed\xb3\xa6"  # true, and a parcel in Java's UTF-8
+    as_json = f'{{"order": {2**60 + 1}, "city": "{MARKUP}", "weight": 0.1}}'
+    shown = {
+        (c.MapMessage, order, False): as_json,
+        (c.MapMessage, order, True): as_json,
+        (c.StreamMessage, stream, True): '[true, "\U0001f4e6"]',
+        (c.TextMessage, text_content("plain words"), True): "plain words",
+        (c.BytesMessage, order, False): "0x 00 00 00 03",
+        (c.MapMessage, order[:-1], False): "0x 00 00 00 03",
+        (c.StreamMessage, bytes(8 << 20), True): "0x 78",
+    }
+    with closing(await jms_send(cluster.nodes[1].openwire_endpoint, "ActiveMQ.DLQ", shown)):
+        await console.open("")
+        await console.shows("7 dead letters in ActiveMQ.DLQ")
+        await expect(console.main).not_to_contain_text("ActiveMQ.DLQ has no consumers")
+        await console.photograph("dead-letter-queue")
+        for route in ("topics/ActiveMQ.DLQ/records", "queues/default/ActiveMQ.DLQ/records"):
+            await console.open(route)
+            for offset, text in enumerate(shown.values()):
+                link = console.page.get_by_role("link", name=f"0:{offset}", exact=True)
+                await expect(console.row("0:").filter(has=link)).to_contain_text(text)
+        await console.follow("0:1")
+        await expect(console.dialog.get_by_label("Value")).to_contain_text('"weight": 0.1')
+        await expect(console.dialog).to_contain_text("JMS typeMapMessage")
+        await console.photograph("map-message")

@@ -57,6 +57,30 @@ async def test_a_trace_shows_only_what_the_caller_may_see(s):
 
 @pytest.mark.longer
 @secured
+async def test_the_history_follows_the_callers_rights(s):
+    await dead_letter(s)
+    await asyncio.sleep(25)
+
+    async def seen(caller, **fields):
+        request = pb.GetStatisticsHistoryRequest(**fields)
+        response = await s.api.admin.get_statistics_history(request, caller())
+        return {one.name: max(one.values) for one in response.series}, any(response.is_recorded)
+
+    operator = await s.user("operator", "describe cluster")
+    assert (await seen(operator))[0]["produce_records_per_s"] > 0
+    assert (await seen(operator, node_id=1))[1]
+    nobody, worker = await s.user("nobody"), await s.user("worker", f"consume {TOPIC} queue")
+    assert (await seen(nobody))[0] == {"backlog_records": 0, "leased_records": 0}
+    for fields in ({"node_id": 1}, {"topic": DEAD}, {"topic": TOPIC, "subscription": "other"}):
+        for caller in (nobody, worker):
+            assert await seen(caller, **fields) == ({}, False), fields
+    assert await seen(nobody, topic="absent") == await seen(nobody, topic=TOPIC)
+    assert "produce_records_per_s" not in (await seen(worker, topic=TOPIC))[0]
+    assert (await seen(worker, topic=TOPIC, subscription="queue"))[1]
+
+
+@pytest.mark.longer
+@secured
 async def test_statistics_and_selections_follow_the_callers_rights(s):
     await dead_letter(s)
     worker = await s.user("worker", f"consume {TOPIC} queue", f"describe {DEAD}")

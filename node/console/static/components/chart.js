@@ -56,7 +56,7 @@ function Chart({ title, times, series, format }) {
   return html`<section class="card chart" aria-label=${title}>
     <header>
       <h2>${title}</h2>
-      ${hovered !== null && html`<span class="muted">${timestamp(times[index]).slice(11)}</span>`}
+      ${hovered !== null && html`<span class="muted">${timestamp(times[index])}</span>`}
     </header>
     <div class="plot" ref=${container} data-empty=${times.length < 2} />
     ${times.length < 2 && html`<p class="collecting muted">Collecting samples…</p>`}

@@ -1,14 +1,14 @@
 // Defines the charts of the cluster and of one node.
 
 import { compact, duration, NONE, rate, size } from "../lib/format.js";
-import { counterRate, plotted, quantile, total } from "../lib/statistics.js";
+import { counterRate, quantile, total } from "../lib/statistics.js";
 import { chart } from "./chart.js";
 
-/** @import { Measure, Sample } from "../lib/statistics.js" */
+/** @import { Measure } from "../lib/statistics.js" */
 
-/** @param {Sample[]} samples
+/** @param {import("./history.js").Plot} plot
  * @param {number} nodeId 0 for all nodes. */
-export function clusterCharts(samples, nodeId = 0) {
+export function clusterCharts(plot, nodeId = 0) {
   /** @param {string} name */
   const per = (name) => counterRate(name, nodeId);
   /** @param {Parameters<typeof quantile>[0]} name */
@@ -19,8 +19,7 @@ export function clusterCharts(samples, nodeId = 0) {
   /** @param {string} title
    * @param {Record<string, Measure>} measures
    * @param {(value: number | null | undefined) => string} format */
-  const of = (title, measures, format) => () =>
-    chart({ title, ...plotted(samples, measures), format });
+  const of = (title, measures, format) => () => chart({ title, ...plot(measures), format });
   return {
     records: of(
       "Records",

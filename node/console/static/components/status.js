@@ -48,6 +48,7 @@ export function subscriptionStatus(it) {
   if (it.consumers || it.leased_records) return badge("good", "Active");
   if (it.polled_partitions) return badge("good", "Polled");
   const isNeeded = it.backlog_records > it.delayed_records;
+  if (isNeeded && it.is_dead_letter_queue) return badge("warning", "Dead letters");
   return isNeeded ? badge("warning", "No consumers") : badge("neutral", "Idle");
 }
 

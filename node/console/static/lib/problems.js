@@ -238,7 +238,17 @@ export function* subscriptionProblems(it, samples) {
   const backlog = history((old) => old.backlog_records - old.delayed_records);
   const middle = backlog[backlog.length >> 1];
   const isConsumed = it.consumers || it.leased_records || it.polled_partitions;
-  if (due > 0 && !isConsumed && !it.is_partial) {
+  if (it.is_dead_letter_queue && !isConsumed) {
+    // Its dead letters are a problem of their own, and wait for an operator, not for a consumer.
+    const topic = latest(samples).topics.find(({ name }) => name === it.topic);
+    if (due > (topic?.dead_letter_records ?? 0) && !it.is_partial) {
+      yield to("View records", "records")(
+        "warning",
+        `${name} has no consumers`,
+        `It receives dead letters, and has a backlog of ${plural(due, "record")}. Review them, or start a consumer.`,
+      );
+    }
+  } else if (due > 0 && !isConsumed && !it.is_partial) {
     yield to("View subscription", "")(
       "warning",
       `${name} has no consumers`,

@@ -4,12 +4,13 @@ import { admin } from "./api.js";
 import { FAST_MS, useQuery } from "./query.js";
 
 /** @typedef {Api.GetStatisticsResponse & {at: number}} Sample */
-/** @typedef {(now: Sample, before: Sample | undefined) => number | null} Measure */
+/** `series` names the same figure in the history that the nodes keep.
+ * @typedef {((now: Sample, before: Sample | undefined) => number | null) & {series?: string}} Measure */
 
 /** @typedef {Api.TopicStatistics | Api.SubscriptionStatistics | Api.StatisticsTotals} Sums */
 
 const HISTORY_MS = 15 * 60_000;
-const GAP_MS = 40_000;
+export const GAP_MS = 40_000;
 const SCOPES_MAX = 4;
 
 /** The samples of the cluster, under the empty name, and of recently viewed topics.
@@ -48,11 +49,18 @@ export function isPartial(sums) {
   return sums.unreported_partitions > 0;
 }
 
+/** @param {string} series
+ * @param {Measure} measure
+ * @returns {Measure} */
+export function recordedAs(series, measure) {
+  return Object.assign(measure, { series });
+}
+
 /** Measures one of the totals. While partitions are missing, the chart has a gap instead of a dip.
  * @param {keyof Api.StatisticsTotals} name
  * @returns {Measure} */
 export function total(name) {
-  return ({ totals }) => (isPartial(totals) ? null : totals[name]);
+  return recordedAs(name, ({ totals }) => (isPartial(totals) ? null : totals[name]));
 }
 
 /** Applies a measure to the latest sample.
@@ -60,20 +68,6 @@ export function total(name) {
  * @param {Measure} measure */
 export function current(samples, measure) {
   return measure(latest(samples), samples.at(-2));
-}
-
-/** Applies measures to all samples. A pause in polling becomes a gap.
- * @param {Sample[]} samples
- * @param {Record<string, Measure>} measures */
-export function plotted(samples, measures) {
-  /** @param {Measure} measure */
-  const values = (measure) =>
-    samples.map((now, index) => {
-      const before = samples[index - 1];
-      return before && now.at - before.at > GAP_MS ? null : measure(now, before);
-    });
-  const series = Object.entries(measures).map(([label, measure]) => [label, values(measure)]);
-  return { times: samples.map((it) => it.at), series: Object.fromEntries(series) };
 }
 
 /** Pairs the two readings of each node that neither restarted nor lost a worker between them.
@@ -103,7 +97,7 @@ export function counterRate(name, nodeId = 0) {
   /** @param {Api.NodeStatistics} node */
   const read = (node) =>
     name === "errors" ? sum(Object.values(node.errors)) : (node.counters[name] ?? 0);
-  return nodeRate(read, nodeId);
+  return recordedAs(`${name}_per_s`, nodeRate(read, nodeId));
 }
 
 /** Measures the increase per second of a number that each node counts.
@@ -123,7 +117,7 @@ export function nodeRate(read, nodeId = 0) {
  * @param {number} share
  * @returns {Measure} */
 export function quantile(histogram, share, nodeId = 0) {
-  return (now, before) => {
+  return recordedAs(`${histogram}_p${100 * share}_ms`, (now, before) => {
     const readings = pairs(now, before, nodeId).map((pair) => pair.map((node) => node[histogram]));
     const counts = (readings[0]?.[0]?.counts ?? []).map((_, bucket) =>
       sum(readings.map(([a, b]) => (a?.counts[bucket] ?? 0) - (b?.counts[bucket] ?? 0))),
@@ -137,19 +131,19 @@ export function quantile(histogram, share, nodeId = 0) {
       rank -= count;
     }
     return null;
-  };
+  });
 }
 
 /** Measures the records appended per second to the only topic of the samples.
  * @type {Measure} */
-export function appendRate(now, before) {
+export const appendRate = recordedAs("produce_records_per_s", (now, before) => {
   const [topic, old] = [now.topics[0], before?.topics[0]];
   if (!before || [topic, old].some((it) => !it || it.reported_partitions < it.partitions))
     return null;
   const ms = now.now_ms - now.sample_age_ms - (before.now_ms - before.sample_age_ms);
   const appended = topic.appended_records - (old?.appended_records ?? 0);
   return ms > 100 && appended >= 0 ? (1000 * appended) / ms : null;
-}
+});
 
 /** @param {Sample} sample
  * @param {string} topic

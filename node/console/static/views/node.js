@@ -1,5 +1,6 @@
 import { drainNode, removeNode, resumeNode } from "../actions/nodes.js";
 import { clusterCharts } from "../components/cluster-charts.js";
+import { overTime } from "../components/history.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
 import { problemList } from "../components/problem-list.js";
 import { denied, empty, loaded } from "../components/states.js";
@@ -51,7 +52,11 @@ export function NodeView({ id }) {
     `Version ${node.version}`,
   ];
   const problems = [...nodeProblems(node, sample)];
-  const charts = samples && clusterCharts(samples, id);
+  /** @type {import("../components/history.js").Draw} */
+  const charts = (plot) => {
+    const { records, produceLatency, loopDelay } = clusterCharts(plot, id);
+    return html`<div class="columns three">${records()}${produceLatency()}${loopDelay()}</div>`;
+  };
   return html`<${Page} ...${frame} badges=${badges} actions=${actions} summary=${summary.filter(Boolean).join(" · ")}>
     ${problems.length > 0 && card("", problemList(problems, href(["nodes", id])))}
     ${tiles([
@@ -67,7 +72,7 @@ export function NodeView({ id }) {
       },
       { label: "Clock skew", value: duration(node.clock_skew_ms) },
     ])}
-    ${charts && html`<div class="columns three">${charts.records()}${charts.produceLatency()}${charts.loopDelay()}</div>`}
+    ${samples && overTime({ node_id: id }, samples, charts)}
     ${node.workers.length > 0 && card("Workers", workerTable(node.workers))}
     ${card("Leaders and replicas", html`<${Placement} id=${id} />`)}
   <//>`;

@@ -1,6 +1,7 @@
 import { createTopic } from "../actions/topics.js";
 import { clusterCharts } from "../components/cluster-charts.js";
 import { figure, figureColumn } from "../components/figures.js";
+import { overTime } from "../components/history.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
 import { problemList } from "../components/problem-list.js";
 import { empty, loaded, notice } from "../components/states.js";
@@ -109,9 +110,11 @@ function figures(samples) {
 
 /** @param {Sample[]} samples */
 function charts(samples) {
-  const { records, produceLatency, backlog } = clusterCharts(samples);
-  const shown = can("DESCRIBE") ? [records, produceLatency, backlog] : [backlog];
-  return html`<div class="columns three">${shown.map((draw) => draw())}</div>`;
+  return overTime({}, samples, (plot) => {
+    const { records, produceLatency, backlog } = clusterCharts(plot);
+    const shown = can("DESCRIBE") ? [records, produceLatency, backlog] : [backlog];
+    return html`<div class="columns three">${shown.map((draw) => draw())}</div>`;
+  });
 }
 
 function firstSteps() {

@@ -1,6 +1,7 @@
 // Shows the listeners for other brokers' protocols, with their connections, requests and errors.
 
 import { chart } from "../components/chart.js";
+import { overTime } from "../components/history.js";
 import { card, code, knownTab, link, Page, tabs, tiles } from "../components/page.js";
 import { denied, empty, loaded } from "../components/states.js";
 import { nodeStatus } from "../components/status.js";
@@ -9,7 +10,7 @@ import { useCluster } from "../lib/cluster.js";
 import { compact, count, protocolLabel, rate } from "../lib/format.js";
 import { href } from "../lib/router.js";
 import { can } from "../lib/session.js";
-import { current, latest, nodeRate, plotted, sum, useSamples } from "../lib/statistics.js";
+import { current, latest, nodeRate, recordedAs, sum, useSamples } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
 
 /** @import { Sample } from "../lib/statistics.js" */
@@ -62,11 +63,11 @@ function protocolRate(protocol, counted, { nodeId = 0, key = "" } = {}) {
  * @param {Api.NodeInfo[]} nodes
  * @param {Sample[]} samples */
 function activity(protocol, nodes, samples) {
-  const Requests = protocolRate(protocol, "requests");
-  const Errors = protocolRate(protocol, "errors");
-  /** @param {Sample} now */
-  const Connections = (now) =>
-    sum(now.nodes.map((it) => statisticsOf(it, protocol)?.connections ?? 0));
+  const Requests = recordedAs(`${protocol}_requests_per_s`, protocolRate(protocol, "requests"));
+  const Errors = recordedAs(`${protocol}_errors_per_s`, protocolRate(protocol, "errors"));
+  const Connections = recordedAs(`${protocol}_connections`, (now) =>
+    sum(now.nodes.map((it) => statisticsOf(it, protocol)?.connections ?? 0)),
+  );
   return [
     tiles([
       { label: "Listeners", value: count(nodes.length) },
@@ -75,10 +76,14 @@ function activity(protocol, nodes, samples) {
       { label: "Errors", value: rate(current(samples, Errors)) },
     ]),
     card("Listeners", listenerTable(protocol, nodes, samples)),
-    html`<div class="columns">
-      ${chart({ title: "Requests", ...plotted(samples, { Requests, Errors }), format: rate })}
-      ${chart({ title: "Connections", ...plotted(samples, { Connections }), format: compact })}
+    overTime(
+      {},
+      samples,
+      (plot) => html`<div class="columns">
+      ${chart({ title: "Requests", ...plot({ Requests, Errors }), format: rate })}
+      ${chart({ title: "Connections", ...plot({ Connections }), format: compact })}
     </div>`,
+    ),
     html`<div class="columns">
       ${card("Requests by operation", countTable(protocol, "requests", "Operation", samples))}
       ${card("Errors by code", countTable(protocol, "errors", "Code", samples))}

@@ -8,6 +8,7 @@ import {
 } from "../actions/subscriptions.js";
 import { chart } from "../components/chart.js";
 import { countOrUnknown, figure } from "../components/figures.js";
+import { overTime } from "../components/history.js";
 import { badge, button, card, knownTab, link, Page, tabs, tiles } from "../components/page.js";
 import { usePartitionPage } from "../components/partition-pages.js";
 import { problemList } from "../components/problem-list.js";
@@ -23,7 +24,7 @@ import { subscriptionProblems } from "../lib/problems.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can, fullName } from "../lib/session.js";
-import { latest, plotted, subscriptionIn, useSamples } from "../lib/statistics.js";
+import { latest, recordedAs, subscriptionIn, useSamples } from "../lib/statistics.js";
 import { html, useEffect } from "../lib/ui.js";
 import { Consumers, Leases } from "./subscription-consumers.js";
 import { SubscriptionRecords } from "./subscription-records.js";
@@ -158,18 +159,23 @@ function counts(it, { config }) {
 export function subscriptionCharts(samples, { topic, name, config }) {
   /** @param {"backlog_records" | "leased_records" | "failing_records" | "oldest_unsettled_ms"} field
    * @returns {import("../lib/statistics.js").Measure} */
-  const of = (field) => (sample) => {
-    const it = subscriptionIn(sample, topic, name);
-    return it && !it.is_partial ? it[field] : null;
-  };
+  const of = (field) =>
+    recordedAs(field, (sample) => {
+      const it = subscriptionIn(sample, topic, name);
+      return it && !it.is_partial ? it[field] : null;
+    });
   const measures = {
     Backlog: of("backlog_records"),
     ...(config.kind === QUEUE && { Leased: of("leased_records"), Failing: of("failing_records") }),
   };
-  return html`<div class="columns">
-    ${chart({ title: "Unsettled records", ...plotted(samples, measures), format: compact })}
-    ${chart({ title: "Age of the oldest unsettled record", ...plotted(samples, { Age: of("oldest_unsettled_ms") }), format: duration })}
-  </div>`;
+  return overTime(
+    { topic, subscription: name },
+    samples,
+    (plot) => html`<div class="columns">
+    ${chart({ title: "Unsettled records", ...plot(measures), format: compact })}
+    ${chart({ title: "Age of the oldest unsettled record", ...plot({ Age: of("oldest_unsettled_ms") }), format: duration })}
+  </div>`,
+  );
 }
 
 /** @param {{topic: string, name: string}} props */

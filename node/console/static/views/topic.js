@@ -3,6 +3,7 @@ import { createSubscription } from "../actions/subscriptions.js";
 import { addPartitions, deleteTopic, editTopic, TOPIC_FIELDS } from "../actions/topics.js";
 import { chart } from "../components/chart.js";
 import { figure } from "../components/figures.js";
+import { overTime } from "../components/history.js";
 import { button, card, knownTab, Page, tabs, tiles } from "../components/page.js";
 import { settingsTable } from "../components/settings.js";
 import { loaded } from "../components/states.js";
@@ -18,7 +19,7 @@ import {
   current,
   isPartial,
   latest,
-  plotted,
+  recordedAs,
   sum,
   useSamples,
 } from "../lib/statistics.js";
@@ -106,8 +107,9 @@ function Summary({ name, query }) {
   const subscriptions = useQuery([name], (signal) => listSubscriptions(name, signal), SLOW_MS);
   /** @param {import("../lib/statistics.js").Sample} sample */
   const backlog = (sample) => sum(sample.subscriptions.map((it) => it.backlog_records));
-  /** @type {import("../lib/statistics.js").Measure} */
-  const Backlog = (sample) => (sample.subscriptions.some(isPartial) ? null : backlog(sample));
+  const Backlog = recordedAs("backlog_records", (sample) =>
+    sample.subscriptions.some(isPartial) ? null : backlog(sample),
+  );
   const sums = query.data && latest(query.data).topics[0];
   return [
     loaded(query, (samples) => [
@@ -117,10 +119,14 @@ function Summary({ name, query }) {
         { label: "Produced", value: rate(current(samples, appendRate)) },
         { label: "Backlog", value: figure(sums, backlog(latest(samples))) },
       ]),
-      html`<div class="columns">
-        ${chart({ title: "Records", ...plotted(samples, { Produced: appendRate }), format: rate })}
-        ${chart({ title: "Backlog of all subscriptions", ...plotted(samples, { Backlog }), format: compact })}
+      overTime(
+        { topic: name },
+        samples,
+        (plot) => html`<div class="columns">
+        ${chart({ title: "Records", ...plot({ Produced: appendRate }), format: rate })}
+        ${chart({ title: "Backlog of all subscriptions", ...plot({ Backlog }), format: compact })}
       </div>`,
+      ),
     ]),
     card(
       "Subscriptions",

@@ -1,0 +1,42 @@
+"""The charts show what happened before the console was opened, also after a restart."""
+
+import pytest_asyncio
+from playwright.async_api import expect
+
+from node.local_cluster import LocalCluster
+from tests.integration.watching import until_none
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster():
+    async with LocalCluster(1, http=True) as started:
+        yield started
+
+
+async def test_a_past_backlog_is_shown_after_a_restart(console, client, cluster):
+    await client.admin.create_topic("jobs")
+    await client.admin.create_subscription("jobs", "workers", kind="queue")
+    async with client.producer("jobs") as producer:
+        for _ in range(77):
+            producer.send(b"job")
+
+    until_ms = 0
+
+    async def unrecorded():
+        nonlocal until_ms
+        history = await client.admin.get_statistics_history("jobs", "workers", range_ms=60_000)
+        until_ms = history.now_ms
+        return "" if any(77 in one.values for one in history.series) else "no point has the backlog"
+
+    await until_none(unrecorded)
+    await client.admin.purge("jobs", "workers")
+    await cluster.stop_node(1)
+    await cluster.restart(1)
+    for route in ("charts", "topics/jobs", "subscriptions/jobs/workers"):
+        await console.open(f"{route}?minutes=5&until={until_ms}")
+        await expect(console.main.locator(".legend").filter(has_text="Backlog")).to_contain_text(
+            "Backlog 77"
+        )
+    await console.press("Now")
+    await expect(console.main.locator(".legend").first).to_contain_text("Backlog 0")
+    await expect(console.main).not_to_contain_text("Collecting samples")
