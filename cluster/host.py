@@ -287,12 +287,12 @@ class Host:
             wanted, self._uncollected = self._uncollected | wanted, {}
         if len(wanted) > _PRIORITIZE_ABOVE_GROUPS:
             wanted = dict(sorted(wanted.items(), key=_priority))
-        must_sync = False
+        must_sync, room = False, self.options.turn_bytes_max
         if not self._flushing:
-            must_sync = self._run_for_groups(wanted, self._collect, turn, False)
+            must_sync = self._run_for_groups(wanted, self._collect, turn, False, room)
             if self._outbox.messages:
                 self._outbox.send()  # these messages depend neither on this batch nor on applying
-        applied = self._run_for_groups(wanted, self._apply, turn, must_sync)
+        applied = self._run_for_groups(wanted, self._apply, turn, must_sync, room // 2)
         if applied or must_sync:
             # Applied rows can be derived again, so they wait for the next write, read or tick.
             turn.move_to(self.engine.open_batch())
@@ -312,11 +312,12 @@ class Host:
         step_function: Callable[[Group, TurnBatch, bool], bool],
         turn: TurnBatch,
         must_sync: bool,
+        bytes_max: int,
     ) -> bool:
         """Runs a step for each group and returns whether any call returned True. A replica error
         stops only that replica. Groups beyond the turn's work budget wait for the next turn."""
         any_true, groups = False, iter(wanted.values())
-        ends_at = turn.work_bytes + self.options.turn_bytes_max
+        ends_at = turn.work_bytes + bytes_max
         for group in groups:
             if group.failure is not None:
                 continue

@@ -47,7 +47,7 @@ from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node import huge_pages, startup
-from node.api.work import InputTurns
+from node.api.turns import InputTurns
 from node.auth.options import SecurityOptions
 from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
@@ -170,7 +170,9 @@ class Node:
             taken=self._listeners.connections_max,
         )
         self._turns = InputTurns(time.perf_counter)
-        self._grpc_adapter = GrpcAdapter(self.counters, calls_max=config.calls_max)
+        self._grpc_adapter = GrpcAdapter(
+            self.counters, calls_max=config.calls_max, turns=self._turns
+        )
         self._metrics: MetricsServer | None = None
         self._tasks = TaskGroup("node", on_failure=self._task_failed)
         self._server: grpc.aio.Server | None = None  # of clients
@@ -335,6 +337,7 @@ class Node:
         sockets = RelayedSockets(self._relay.transport_of) if self._relay else DirectSockets(port)
         clients = GrpcConnections(services.connections, sockets, origin_of, self.clock.wall_ms)
         self._tasks.start(clients.run(), name="gRPC connections")
+        services.take_turns(self._turns)
         handlers = services.handlers(origin_of, clients.client_of)
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
         self.health.add_to(server)

@@ -31,6 +31,7 @@ from node.api.routing import RoutingApi
 from node.api.schedule_rights import admit_occurrences
 from node.api.schedules import ScheduleApi
 from node.api.stream_entries import StreamEntriesApi
+from node.api.turns import InputTurns
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator
 from node.auth.logins import LoginStore
@@ -416,6 +417,10 @@ class Services:
         """Returns the handlers of the public gRPC methods, by path. `origin_of` describes the
         client of a call, and `client_of` finds the record of its connection."""
         return grpc_handlers(self.api, origin_of, client_of)
+
+    def take_turns(self, turns: InputTurns) -> None:
+        """Checks costly batches in turn with the other input of the node."""
+        self._producing.pace = turns.start
 
     def peer_handlers(self) -> dict[str, Handler]:
         """What other nodes send on to here, by path."""

@@ -20,6 +20,7 @@ from node.auth.credentials import Origin, Password, ScramProof, SignedRequest
 from node.auth.options import AuthMode, SecurityOptions
 from node.auth.permissions import ANONYMOUS, AuthMethod, Principal
 from node.auth.quotas import PrincipalQuotas, Traffic
+from node.auth.shares import Slots
 from node.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.observability.counters import NodeCounters
 from node.rpc.call import Deadline
@@ -62,6 +63,7 @@ class Admission:
         self._audit = audit
         self._audits_changes = self.is_enabled or options.audit_file is not None
         self._counters = counters
+        self._calls = Slots("calls_max", options.calls_max)
         self._tickets: dict[Ticket, None] = {}
 
     async def admit(self, operation: str, context: RequestContext) -> Ticket:
@@ -79,6 +81,12 @@ class Admission:
         if self.quotas.claim_slot is not None:
             await self.quotas.prepare_entry(context.principal, origin.connection_id)
         self.quotas.enter(context.principal, origin.connection_id)
+        if context.is_call:
+            try:
+                self._calls.take(context.principal)
+            except RequestRefused:
+                self.quotas.leave(context.principal, origin.connection_id)
+                raise
         ticket = Ticket(operation, context, origin, self._release)
         self._tickets[ticket] = None
         return ticket
@@ -231,6 +239,8 @@ class Admission:
 
     def _release(self, ticket: Ticket) -> None:
         del self._tickets[ticket]
+        if ticket.context.is_call:
+            self._calls.give(ticket.context.principal)
         self.quotas.leave(ticket.context.principal, ticket.origin.connection_id)
 
 

@@ -38,6 +38,7 @@ class RequestContext:
     authorizer: Authorizer | None = None
     # Calls record their traffic and consumers here. All calls of a connection share one.
     client: ClientActivity = field(default_factory=ClientActivity)
+    is_call: bool = False  # The request counts toward `calls_max`.
 
     def time_remaining(self) -> float | None:
         """Returns the seconds until the deadline, or None if there is none."""

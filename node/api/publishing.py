@@ -19,6 +19,7 @@ from node.produce.publisher import Publisher
 from node.produce.service import ProduceService
 from node.produce.unary import UnaryProduce
 from node.records.batches import batch_of
+from node.records.ingest import BYTES_LIMIT
 from node.rpc.call import HOLD_S, Send
 from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
@@ -93,6 +94,7 @@ class PublishApi:
     async def _authorize(self, ticket: Ticket, received: ReceivedProduce) -> None:
         await self._admission.authorize(ticket, received.request, *self._rules)
         if ticket.context.authorizer is not None:
+            await self._service.check_size(received.batch or b"", BYTES_LIMIT)
             with AS_REFUSALS:
                 await self._admission.authorize(ticket, received, self._reply_rule)
         self._usage.check(ticket.context.qualify(received.request.topic))

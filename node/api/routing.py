@@ -20,6 +20,7 @@ from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.routing.model import StoredBinding
+from node.records.ingest import HEADERS_MAX
 from node.routing.copies import RoutedMessage, no_room
 from node.routing.origin import remove_exchange
 from node.routing.service import RoutingCore
@@ -33,6 +34,9 @@ RECORDS_MAX = 1_000  # in one Publish
 COPIES_MAX = 50_000  # of all its records together
 
 _BindingRequest = pb.BindRequest | pb.UnbindRequest
+
+
+_HEADERS_PER_TURN = 10_000
 
 
 class RoutingApi:
@@ -73,7 +77,7 @@ class RoutingApi:
         """An adapter sets `owns_queue` if it has checked that no other connection has the queue."""
 
         async def serve(_request: pb.BindRequest, _context: RequestContext) -> pb.BindResponse:
-            rows = forms.stored_bindings(request, context)
+            rows = await forms.with_arguments(request, context)
             check = partial(self._check_bindings, rows, context, owns_queue)
             return pb.BindResponse(
                 added=await self._topology.bind(rows, Deadline.of(context), check)
@@ -85,7 +89,7 @@ class RoutingApi:
         self, request: pb.UnbindRequest, context: RequestContext, *, owns_queue: bool = False
     ) -> pb.UnbindResponse:
         async def serve(_request: pb.UnbindRequest, _context: RequestContext) -> pb.UnbindResponse:
-            rows = forms.stored_bindings(request, context)
+            rows = await forms.with_arguments(request, context)
             check = partial(self._check_bindings, rows, context, owns_queue)
             removed = await self._topology.unbind(rows, Deadline.of(context), check)
             return pb.UnbindResponse(removed=removed)
@@ -221,10 +225,16 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
         forms.checked_text("additional_routing_keys", k) for k in request.additional_routing_keys
     ]
     messages: list[RoutedMessage] = []
-    copies = 0
+    copies = headers = 0
     for record in request.records:
+        if (headers := headers + len(record.headers)) > _HEADERS_PER_TURN:
+            headers = 0
+            await asyncio.sleep(0)
         keys = forms.checked_text("subject", record.subject), *more
-        remove_exchange(record)
+        if len(record.headers) <= HEADERS_MAX + 1:
+            remove_exchange(record)
+        else:  # The record is refused when it is stored, and must cost little until then.
+            del record.headers[HEADERS_MAX + 1 :]
         address = exchange, keys, partial(_headers_of, record), partial(_itself, record)
         route = publisher.route(*address) or await publisher.resolve(*address)
         # Each key costs about as much as a copy.

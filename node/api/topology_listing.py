@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import islice
 
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
@@ -30,6 +32,8 @@ from quorumq.v1 import routing_pb2 as pb
 
 # One call examines at most this many bindings, so a page may be short although more follow.
 _EXAMINED_MAX = 10_000
+
+_ARGUMENTS_PER_TURN = 5_000
 
 
 def namespace_in(asked: str, context: RequestContext) -> str:
@@ -90,6 +94,7 @@ def _check_hash_settings(config: pb.ExchangeConfig) -> None:
 def stored_bindings(
     request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
 ) -> list[StoredBinding]:
+    """Leaves out the arguments, which no right depends on. `with_arguments` adds them."""
     namespace = namespace_in(request.namespace, context)
     check_within("bindings", len(request.bindings), 1, BINDINGS_PER_COMMAND_MAX)
     return [_stored_binding(namespace, binding) for binding in request.bindings]
@@ -107,8 +112,19 @@ def _stored_binding(namespace: str, binding: pb.Binding) -> StoredBinding:
         destination=binding.queue if is_queue else checked_text("exchange", binding.exchange),
         queue_key=resource_of(namespace, binding.queue) if is_queue else "",
         routing_key=checked_text("routing_key", binding.routing_key),
-        arguments=stored_arguments(binding.arguments),
     )
+
+
+async def with_arguments(
+    request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
+) -> list[StoredBinding]:
+    rows, count = [], 0
+    for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
+        rows.append(replace(row, arguments=stored_arguments(binding.arguments)))
+        if (count := count + len(binding.arguments)) > _ARGUMENTS_PER_TURN:
+            count = 0
+            await asyncio.sleep(0)
+    return rows
 
 
 def exchange_info(catalog: RoutingTables, row: StoredExchange) -> pb.ExchangeInfo:

@@ -28,7 +28,7 @@ from node.auth.quotas import Traffic
 from node.consume.queue.receipts import subscription_of
 from node.consume.queue.session.settlements import SETTLEMENTS_MAX
 from node.metadata.objects.schedule_sessions import CREATING_PREFIX
-from node.records.ingest import NUMBER_MAX
+from node.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.rpc.produce_request import ReceivedProduce
@@ -203,11 +203,15 @@ class TransactionApi:
         context, admission = ticket.context, self._admission
         if step.records or step.publishes:
             admission.quotas.check(context.principal, Traffic.PRODUCE)
-        for records in step.records:
+        for number, records in enumerate(step.records):
+            if number:
+                await asyncio.sleep(0)
             await admission.authorize(ticket, records, _PRODUCE)
             self._usage.check(context.qualify(records.topic))
+            batch = records.batch.SerializeToString()
+            if is_costly(batch):
+                await self._routing.work.run(check_size(batch, BYTES_LIMIT))
             if context.authorizer is not None:
-                batch = records.batch.SerializeToString()
                 admission.quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
                 received = ReceivedProduce(wire.ProduceRequest(topic=records.topic), batch)
                 await admission.authorize(ticket, received, self._reply_rule)

@@ -7,6 +7,8 @@ every client while authentication is disabled.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from node.auth.permissions import Principal
 from node.auth.rate_limit import throttled
@@ -57,12 +59,21 @@ class Slots:
         self._setting = setting
         self._taken = UserShares(max(1, count * 9 // 10) if count else sys.maxsize)
 
-    def check(self, principal: Principal) -> None:
+    @contextmanager
+    def taken(self, principal: Principal) -> Iterator[None]:
+        self.take(principal)
+        try:
+            yield
+        finally:
+            self.give(principal)
+
+    def take(self, principal: Principal) -> None:
         """Raises RequestRefused if the principal may take no further slot."""
         if not (principal.is_unrestricted or self._taken.fits_share(principal.name)):
             most = self._taken.user_max
             text = f"{principal.name} has reached {most}, one user's share of {self._setting}"
             raise throttled(text, 1.0, (self._setting, most))
+        self._taken.add(principal.name, 1)
 
-    def add(self, principal: Principal, count: int) -> None:
-        self._taken.add(principal.name, count)
+    def give(self, principal: Principal) -> None:
+        self._taken.add(principal.name, -1)

@@ -25,15 +25,18 @@ from string import whitespace
 from struct import Struct
 from typing import Any, NamedTuple, NoReturn
 
+from node.records.steps import Steps
 from quorumq.v1 import records_pb2 as pb
 
 FILTER_BYTES_MAX = 1_000
 _NESTING_MAX = 20
+_SHORT_BYTES_MAX, _SEARCH_BYTES, _SEARCHED_BYTES_PER_US = 256, 256 << 10, 200
+_UNCHARGED_US_MAX = 10
 
 # Texts are bytes, and None is null: a record without key, a header without value.
 Value = bytes | int | float | None
-Look = Callable[[pb.Record], object]  # a Value, or _ABSENT
-Test = Callable[[pb.Record], bool | None]  # None: neither true nor false
+Look = Callable[["_Fields"], object]  # a Value, or _ABSENT
+Test = Callable[["_Fields"], bool | None]  # None: neither true nor false
 
 _ABSENT = object()
 _NUMBERS = {
@@ -75,11 +78,31 @@ class FilterError(ValueError):
         self.position = position
 
 
-@lru_cache(maxsize=1_024)
-def record_filter(expression: str) -> Callable[[pb.Record], bool]:
-    """Whether a record is wanted. Raises FilterError."""
-    test = _Parser(expression).parse()
-    return lambda record: test(record) is True
+class RecordFilter:
+    """Decides whether a record is wanted. The constructor raises FilterError."""
+
+    def __init__(self, expression: str) -> None:
+        parser = _Parser(expression)
+        self._test = parser.parse()
+        self._searches = parser.searches
+
+    def __call__(self, record: pb.Record) -> bool:
+        return self._test(_Fields(record)) is True
+
+    def steps(self, record: pb.Record) -> Steps[bool]:
+        """Decides in steps, which only a record with long texts or many headers needs."""
+        fields = _Fields(record)
+        for look, text in self._searches:
+            value = look(fields)
+            if isinstance(value, bytes) and len(value) > _SHORT_BYTES_MAX:
+                fields.found[look, text] = yield from _search(value, text)
+        is_wanted = self._test(fields) is True
+        if fields.cost_us > _UNCHARGED_US_MAX:
+            yield fields.cost_us
+        return is_wanted
+
+
+record_filter = lru_cache(maxsize=1_024)(RecordFilter)
 
 
 def stored_form(expression: str) -> str:
@@ -127,26 +150,59 @@ def _respelled(found: _NegatedComparison) -> str:
 # --- what is found out of a record ---------------------------------------------------------------
 
 
-def _key(record: pb.Record) -> object:
-    return record.key if record.HasField("key") else None
+class _Fields:
+    """Reads each part of a record at most once, however many tests a filter has."""
+
+    __slots__ = ("_headers", "_record", "_unread", "_values", "cost_us", "found")
+
+    def __init__(self, record: pb.Record) -> None:
+        self.cost_us = 0
+        self.found: dict[tuple[Look, bytes], bool] = {}  # the searches that were done in advance
+        self._record = record
+        self._unread = iter(record.headers)
+        self._headers: dict[str, pb.Header] = {}
+        self._values: dict[str | None, object] = {}
+
+    def value(self, name: str | None) -> object:
+        """Returns the key for None, and otherwise the first header of that name."""
+        if name not in self._values:
+            if name is not None:
+                value = self._header(name)
+            else:
+                value = self._record.key if self._record.HasField("key") else None
+            self._values[name] = value
+            self.cost_us += len(value) >> 10 if isinstance(value, bytes) else 0
+        return self._values[name]
+
+    def _header(self, name: str) -> object:
+        """Nobody has checked that a header's value is what its type says."""
+        while (header := self._headers.get(name)) is None:
+            if (unread := next(self._unread, None)) is None:
+                return _ABSENT
+            self._headers.setdefault(unread.name, unread)
+            self.cost_us += 1
+        if not header.HasField("value"):
+            return None
+        value, number = header.value, _NUMBERS.get(header.type)
+        if number is None:
+            return value
+        return number.unpack(value)[0] if len(value) == number.size else _ABSENT
+
+
+def _key(record: _Fields) -> object:
+    return record.value(None)
 
 
 def _header(name: str) -> Look:
-    """The first one of that name. Nobody has checked that its value is what its type says."""
+    return lambda record: record.value(name)
 
-    def look(record: pb.Record) -> object:
-        for header in record.headers:
-            if header.name == name:
-                if not header.HasField("value"):
-                    return None
-                number = _NUMBERS.get(header.type)
-                if number is None:
-                    return header.value
-                is_number = len(header.value) == number.size
-                return number.unpack(header.value)[0] if is_number else _ABSENT
-        return _ABSENT
 
-    return look
+def _search(value: bytes, text: bytes) -> Steps[bool]:
+    for at in range(0, len(value), _SEARCH_BYTES):
+        yield min(len(value) - at, _SEARCH_BYTES) // _SEARCHED_BYTES_PER_US
+        if value.find(text, at, at + _SEARCH_BYTES + len(text)) >= 0:
+            return True
+    return False
 
 
 def _is_equal(left: Value, right: Value) -> bool:
@@ -164,7 +220,7 @@ def _compared(sign: str, left: Value, right: Value) -> bool | None:
 
 
 def _all(tests: Sequence[Test]) -> Test:
-    def test(record: pb.Record) -> bool | None:
+    def test(record: _Fields) -> bool | None:
         result: bool | None = True
         for one in tests:
             if (told := one(record)) is False:
@@ -176,7 +232,7 @@ def _all(tests: Sequence[Test]) -> Test:
 
 
 def _not(inner: Test) -> Test:
-    def test(record: pb.Record) -> bool | None:
+    def test(record: _Fields) -> bool | None:
         told = inner(record)
         return None if told is None else not told
 
@@ -188,7 +244,7 @@ def _any(tests: Sequence[Test]) -> Test:
 
 
 def _of(look: Look, tell: Callable[[Value], bool | None]) -> Test:
-    def test(record: pb.Record) -> bool | None:
+    def test(record: _Fields) -> bool | None:
         value = look(record)
         return None if value is _ABSENT else tell(value)  # type: ignore[arg-type]
 
@@ -209,6 +265,7 @@ class _Parser:
 
     def __init__(self, expression: str) -> None:
         self.negated_comparisons: list[_NegatedComparison] = []
+        self.searches: list[tuple[Look, bytes]] = []
         self._expression = expression
         self._tokens: list[_Token] = []
         self._at = 0
@@ -309,7 +366,11 @@ class _Parser:
             self._at -= 1
             self._refuse("a text")
         self._take(")")
-        return _of(look, lambda value: method(value, text) if isinstance(value, bytes) else None)
+        test = _of(look, lambda value: method(value, text) if isinstance(value, bytes) else None)
+        if method is not _METHODS["contains"]:
+            return test
+        self.searches.append(search := (look, text))
+        return lambda record: record.found[search] if search in record.found else test(record)
 
     # --- parts of a test -------------------------------------------------------------------------
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from node.filters.wildcards import WildcardTrie, advance, words_of
+from functools import lru_cache
+
+from node.filters.wildcards import WildcardTrie, advance, pattern_words, words_of
+
+STEPS_MAX = 10_000
 
 
 class SubjectTrie:
@@ -33,11 +37,36 @@ class SubjectTrie:
             del self._counts[pattern], self._generations[pattern]
             self._trie.remove(pattern, pattern)
 
-    def match(self, subject: str) -> tuple[list[str], int]:
-        """Returns the matching patterns and the number of nodes visited."""
+    def match(self, subject: str) -> tuple[list[str] | None, int]:
+        """Returns the matching patterns and the number of nodes visited.
+
+        It gives up and returns None beyond STEPS_MAX. Use `matches_subject` in that case.
+        """
         nodes, steps = self._trie.start(), 0
         for word in words_of(subject):
-            steps += len(nodes)
+            if (steps := steps + len(nodes)) > STEPS_MAX:
+                return None, steps
             if not (nodes := advance(nodes, word)):
                 break
         return [pattern for node in nodes for pattern in node.values], steps
+
+
+def matches_subject(pattern: str, subject: str) -> bool:
+    """Matches one pattern in one step per word. Bit n is set while the first n words match."""
+    by_word, hashes, length = _bits_of(pattern)
+    any_word = by_word.get("*", 0)
+    reached = 1 | (2 & hashes)
+    for word in words_of(subject):
+        reached = reached << 1 & (by_word.get(word, 0) | any_word) | reached & hashes
+        reached |= reached << 1 & hashes
+    return bool(reached >> length)
+
+
+@lru_cache(maxsize=128)
+def _bits_of(pattern: str) -> tuple[dict[str, int], int, int]:
+    """Returns the places of each word and of `#` as bits from 1, and the number of words."""
+    words, by_word = pattern_words(pattern), dict[str, int]()
+    for place, word in enumerate(words, 1):
+        by_word[word] = by_word.get(word, 0) | 1 << place
+    hashes = by_word.pop("#", 0)
+    return by_word, hashes, len(words)

@@ -39,14 +39,14 @@ class WildcardTrie(Generic[K, V]):
 
     def add(self, pattern: str, key: K, value: V) -> None:
         node = self.root
-        for word in _pattern_words(pattern):
+        for word in pattern_words(pattern):
             if word not in node.children:
                 node.children[word] = TrieNode(is_hash=word == "#")
             node = node.children[word]
         node.values[key] = value
 
     def remove(self, pattern: str, key: K) -> None:
-        words, path = _pattern_words(pattern), [self.root]
+        words, path = pattern_words(pattern), [self.root]
         for word in words:
             path.append(path[-1].children[word])
         del path[-1].values[key]
@@ -82,7 +82,7 @@ def words_of(name: str) -> list[str]:
     return name.split(".") if name else []
 
 
-def _pattern_words(pattern: str) -> list[str]:
+def pattern_words(pattern: str) -> list[str]:
     """Merges adjacent `#`, so that a `#` node never has a `#` child."""
     words: list[str] = []
     for word in words_of(pattern):

@@ -22,7 +22,8 @@ from node.produce.overflow import Overflow, overflow_of
 from node.produce.publications import RECORD_OVERHEAD_BYTES, Outcome, PendingRecord, PublishedRecord
 from node.produce.service import ProduceService, draining
 from node.records.batches import batch_of
-from node.records.ingest import BatchLimits, BatchRefused, Ingested, ingest
+from node.records.ingest import BatchLimits, BatchRefused, Ingested, ingest, ingest_steps
+from node.records.steps import Steps, in_turns
 from node.rpc.errors import RequestRefused, refused_of
 from node.v1 import wire_pb2 as wire
 
@@ -108,6 +109,7 @@ class PartitionBatcher:
         self._producer_id = 0  # 0 means that the next batch needs a new one
         self._sequence = 0
         self._records_max = RECORDS_MAX  # of the next batch
+        self._checked: _Shipment | None = None  # see _check_slowly
         self._is_waiting_for_disk = False
         self._gathering: asyncio.Handle | None = None  # see `_gather`
         self._expected = 0
@@ -216,10 +218,17 @@ class PartitionBatcher:
 
     def _store(self, topic: Topic, records: list[PendingRecord], limits: BatchLimits) -> None:
         """Gives each record an outcome or returns it to the front of the batcher, and advances."""
-        data = batch_of([record.data for record in records])
+        shipment, self._checked = self._checked, None
         try:
-            # Checking the merged batch costs little more than checking one record.
-            shipment = _Shipment(topic, records, data, ingest(data, limits, has_producer=False))
+            if shipment is None or shipment.records != records or shipment.topic != topic:
+                data = batch_of([record.data for record in records])
+                # Checking the merged batch costs little more than checking one record.
+                steps = ingest_steps(data, limits, has_producer=False)
+                next(steps)
+                self._wait(self._check_slowly(topic, records, data, steps), self._advance)
+                return
+        except StopIteration as end:
+            shipment = _Shipment(topic, records, data, end.value)
         except BatchRefused as refused:
             self._leave_window()
             self._wait(self._isolate(records, refused_of(refused), limits), self._advance)
@@ -230,7 +239,7 @@ class PartitionBatcher:
             if publication.answer_by > shipment.answer_by:
                 shipment.answer_by = publication.answer_by
         shipment.answer_by -= _ANSWER_MARGIN_S
-        self._sending_budget.take(len(data))
+        self._sending_budget.take(len(shipment.data))
         self._send(shipment)
 
     def _send(self, shipment: _Shipment) -> None:
@@ -351,6 +360,20 @@ class PartitionBatcher:
             else:
                 self._fail(records, RequestRefused.from_error(failure.error))
         self._advance()
+
+    async def _check_slowly(
+        self, topic: Topic, records: list[PendingRecord], data: bytes, steps: Steps[Ingested]
+    ) -> None:
+        """Finishes the check of a costly batch, and returns its records to the front."""
+        try:
+            self._checked = _Shipment(topic, records, data, await in_turns(steps))
+        except BatchRefused as refused:
+            self._leave_window()
+            await self._isolate(records, refused_of(refused), settings_of(topic).limits)
+            return
+        self._records_max = len(records)
+        for record in reversed(records):
+            self._put_back(record)
 
     async def _isolate(
         self, records: list[PendingRecord], refused: RequestRefused, limits: BatchLimits

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from cluster.tasks import TaskGroup
 from node.consume.queue.config import refuse_other_config
@@ -31,6 +32,9 @@ from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
 
+T = TypeVar("T")
+
+_ITEMS_PER_TURN = 1_000
 _CALLS_MAX = 8  # at a time
 _CONFLICT_ADVICE = "Delete it and import again, or keep it as it is."
 # These concern one item. Any other error ends the import.
@@ -162,9 +166,11 @@ class TopologyImporter:
             self._topics_left += current is None
 
     async def _bindings(self) -> None:
-        known = set(map(_identity, await self._routing.list_bindings()))
+        known = set()
+        async for binding in _in_turns(await self._routing.list_bindings()):
+            known.add(_identity(binding))
         new: dict[str, list[PlannedBinding]] = defaultdict(list)
-        for planned in self._plan.bindings:
+        async for planned in _in_turns(self._plan.bindings):
             if (identity := _identity(planned.binding)) in known:
                 self._report.count("binding", "unchanged")
             elif self._has_ends(planned):
@@ -264,6 +270,14 @@ def _identity(binding: Binding) -> tuple[object, ...]:
     arguments = sorted(argument.SerializeToString() for argument in binding.arguments)
     ends = binding.source, binding.WhichOneof("destination"), binding.queue or binding.exchange
     return binding.namespace, *ends, binding.routing_key, *arguments
+
+
+async def _in_turns(items: Iterable[T]) -> AsyncIterator[T]:
+    """Lets the event loop run now and then, because a node imports definitions too."""
+    for number, item in enumerate(items, 1):
+        yield item
+        if not number % _ITEMS_PER_TURN:
+            await asyncio.sleep(0)
 
 
 async def _together(changes: Iterator[_Change]) -> None:

@@ -28,6 +28,8 @@ from quorumq.v1.records_pb2 import Record
 
 _SEARCHES_MAX = 64
 
+_QUERIES_PER_TURN = 1_000
+
 
 class Offsets:
     """Sends offset queries to partition leaders, and serves them on this node."""
@@ -101,7 +103,9 @@ class Offsets:
         machine, times = local.store.machine, _RecordTimes(local.store, by_created=by_created)
         first_offset, next_offset = machine.first_offset, machine.next_offset
         stable_offset = machine.stable_offset
-        for query in request.queries:
+        for number, query in enumerate(request.queries, 1):
+            if not number % _QUERIES_PER_TURN:
+                await asyncio.sleep(0)
             start, end = query.start, next_offset if query.include_uncommitted else stable_offset
             match start.WhichOneof("at"):
                 case "offset" if start.offset > next_offset:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import chain, islice
+
 from google.protobuf.message import DecodeError
 
 from node.records.headers import remove_headers
+from node.records.wire_fields import fields_of
 from quorumq.v1.queues_pb2 import (
     DEATH_REASON_REJECTED,
     Death,
@@ -18,6 +21,7 @@ DEATHS_HEADER = "x-quorumq-deaths"
 DEATHS_MAX = 100
 LETTER_PREFIX = "quorumq-dead-letter-"  # of the headers that a dead-letter topic adds instead
 
+_UNCOUNTED_BYTES_MAX, _FIELDS_MAX = 512, 20_000
 _REASONS = {
     number: name.removeprefix("DEATH_REASON_").lower() for name, number in DeathReason.items()
 }
@@ -34,10 +38,20 @@ def deaths_of(record: Record) -> DeathHistory | None:
 def parse_deaths(value: bytes) -> DeathHistory | None:
     """Returns None unless the value is a history. A producer may use the header's name too."""
     try:
+        # Any producer can make up a history of a million entries, which would take seconds.
+        if len(value) > _UNCOUNTED_BYTES_MAX and not _has_few_fields(memoryview(value)):
+            return None
         history = DeathHistory.FromString(value)
     except DecodeError:
         return None
     return history if history.deaths else None
+
+
+def _has_few_fields(value: memoryview) -> bool:
+    parts = [value[begin:end] for _, _, begin, end in islice(fields_of(value), 2 * DEATHS_MAX)]
+    large = (part for part in parts if len(part) > _UNCOUNTED_BYTES_MAX)
+    fields = islice(chain.from_iterable(map(fields_of, large)), _FIELDS_MAX)
+    return len(parts) < 2 * DEATHS_MAX and sum(1 for _ in fields) < _FIELDS_MAX
 
 
 def reason_of(history: DeathHistory) -> str:

@@ -22,6 +22,17 @@ def completed(steps: Steps[T]) -> T:
         return result
 
 
+async def in_turns(steps: Steps[T]) -> T:
+    """Runs one step per iteration of the event loop."""
+    try:
+        while True:
+            next(steps)
+            await asyncio.sleep(0)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
 def reporting(steps: Steps[T], result: asyncio.Future[T]) -> Steps[None]:
     """Passes the outcome of the steps to a future, and ends early if that is cancelled."""
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from google.protobuf.message import DecodeError
 
@@ -29,12 +30,13 @@ class HeaderCondition:
 
 def stored_arguments(arguments: Iterable[pb.Header]) -> bytes:
     """Returns bytes that do not depend on the order. Raises RequestRefused BAD_REQUEST."""
+    arguments = list(islice(arguments, ARGUMENT_BYTES_MAX // 2 + 1))  # Each takes two bytes.
     ordered = sorted(arguments, key=lambda header: header.name)
     message = BindingArguments(arguments=ordered)
     message.DiscardUnknownFields()
     data = message.SerializeToString(deterministic=True)
     if len(data) > ARGUMENT_BYTES_MAX:
-        text = f"have {len(data)} bytes, but at most {ARGUMENT_BYTES_MAX} are allowed"
+        text = f"have {len(data)} bytes or more, but at most {ARGUMENT_BYTES_MAX} are allowed"
         raise bad_request("arguments", text)
     return data
 

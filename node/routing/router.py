@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 
 from node.metadata.catalog import TopicCatalog
 from node.metadata.routing.model import (
@@ -97,6 +98,9 @@ class Route:
             self.delayed -= {one.storage_id for one in destinations if not one.is_delayed}
 
 
+_HEADERS_PER_STEP, _HEADER_US = 100, 5
+
+
 class _Message:
     """Gives exchanges the parts of a message, and notes whether they read more than its keys."""
 
@@ -109,9 +113,14 @@ class _Message:
         self._record = record
         self._pairs: dict[Pair, None] | None = None
 
-    def pairs(self) -> dict[Pair, None]:
+    def pairs(self) -> Steps[dict[Pair, None]]:
         if self._pairs is None:
-            self._pairs, self.is_cacheable = pairs_of(self._headers()), False
+            self.is_cacheable, headers, pairs = False, iter(self._headers()), dict[Pair, None]()
+            while part := list(islice(headers, _HEADERS_PER_STEP)):
+                pairs.update(pairs_of(part))
+                if len(part) == _HEADERS_PER_STEP:
+                    yield _HEADER_US * _HEADERS_PER_STEP
+            self._pairs = pairs
         return self._pairs
 
     def hashed_by(self, exchange: StoredExchange) -> bytes:
@@ -288,7 +297,7 @@ class ExchangeRouter:
         assert isinstance(index, ExchangeIndex)
         matcher = yield from index.completed()
         if isinstance(matcher, HeadersMatcher):
-            return (yield from matcher.match(message.pairs()))
+            return (yield from matcher.match((yield from message.pairs())))
         if isinstance(matcher, HashMatcher):
             return (yield from matcher.match(message.hashed_by(exchange)))
         return (yield from matcher.match(message.keys, budget))

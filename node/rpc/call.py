@@ -35,10 +35,14 @@ StatusOf = Callable[[Exception], CallFailed]
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """What answers one method. `function` is of the shape that the method's kind asks for."""
+    """What answers one method. `function` is of the shape that the method's kind asks for.
+
+    `screen` is given the call before its request is received, and may raise RequestRefused.
+    """
 
     method: Method[Any, Any]
     function: Callable[..., Any]
+    screen: Callable[[Any], Awaitable[None]] | None = None
 
 
 class Call(Protocol):

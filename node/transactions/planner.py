@@ -28,6 +28,7 @@ from node.transactions.work import PlannedBatch, StepWork
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import transactions_pb2 as pb
 
+_EXPANDED_BYTES_MAX = 256 << 20
 _BATCH_RECORDS_MAX, _BATCH_BYTES_MAX = 1_000, 1 << 20
 _MESSAGES_PER_TURN = 1_000
 
@@ -66,6 +67,11 @@ class StepPlanner:
             if number:
                 await asyncio.sleep(0)
             await self._add_records(work, records, f"records[{number}]", deadline)
+            if (
+                work.size > _EXPANDED_BYTES_MAX
+            ):  # Dividing a batch among partitions decompresses it.
+                text = f"the batches of a step may have {_EXPANDED_BYTES_MAX} bytes decompressed"
+                raise RequestRefused("BATCH_TOO_LARGE", text)
         if messages:
             refusals = await self._add_messages(work, messages)
             self._check_refusals(messages, refusals, drops_refused=drops_refused)

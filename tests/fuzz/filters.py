@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from node.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
-from node.filters.subjects import SubjectTrie
+from node.filters.subjects import SubjectTrie, matches_subject
 from quorumq.v1 import records_pb2 as pb
 from tests.fuzz.target import FuzzTarget
 
@@ -63,10 +63,11 @@ def check_subject_filter(data: bytes) -> bool:
         trie.add(pattern)
     words = subject.split(".") if subject else []
     matching = {pattern for pattern in patterns if _matches(pattern.split("."), words)}
+    assert {pattern for pattern in patterns if matches_subject(pattern, subject)} == matching
     nodes = 1 + sum(pattern.count(".") + 1 for pattern in patterns)
     while patterns:
         found, steps = trie.match(subject)
-        assert sorted(found) == sorted(matching.intersection(patterns))
+        assert found is None or sorted(found) == sorted(matching.intersection(patterns))
         assert steps <= nodes * len(words)
         trie.remove(patterns.pop(0))
     assert trie.match(subject) == ([], min(1, len(words)))

@@ -94,7 +94,7 @@ async def _logins(node: ProbedNode, data: bytes, count: int) -> str:
     streams = [await _started(node) for _ in range(count)]
     for _, writer in streams:
         writer.write(data)
-    await asyncio.gather(*(reader.read(1) for reader, _ in streams))
+    await asyncio.gather(*(reader.read(1) for reader, _ in streams), return_exceptions=True)
     return "refused"
 
 

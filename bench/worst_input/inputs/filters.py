@@ -25,7 +25,9 @@ async def _filtered(
                 topic, f"q{number}", kind="queue", config=None, start="latest", **one
             )
     await produce(node, topic, batch(b"".join(field(1, one) for one in records), len(records)))
-    request = PullRequest(topic=topic, subscription=f"q{number}", max_records=1, wait_ms=2_000)
+    request = PullRequest(
+        topic=topic, subscription=f"q{number}", request_id="r", max_records=1, wait_ms=2_000
+    )
     outcome = await call(node, "MessagingService/Pull", request.SerializeToString())
     async with node.client() as client:
         await client.admin.delete_topic(topic)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from node.filters.records import record_predicate
-from node.filters.subjects import SubjectTrie
+from node.filters.subjects import matches_subject
 from node.metadata.topics.model import Subscription
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.queue import Queue
@@ -24,11 +24,8 @@ _RECORD_OVERHEAD_BYTES = 200
 
 def is_excluded(settings: QueueSettings, record: Record) -> bool:
     """Returns whether the current filters of a queue reject a record."""
-    if settings.subject_filter:
-        trie = SubjectTrie()
-        trie.add(settings.subject_filter)
-        if not trie.match(record.subject)[0]:
-            return True
+    if settings.subject_filter and not matches_subject(settings.subject_filter, record.subject):
+        return True
     is_wanted = record_predicate(settings.filter, settings.selector)
     return is_wanted is not None and not is_wanted(record)
 

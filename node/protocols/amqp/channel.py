@@ -44,6 +44,7 @@ _CLOSE_OK = encode_method(m.ChannelCloseOk())
 _SETTLEMENT = struct.Struct(">4sQB")
 _COMMAND_OVERHEAD_BYTES = 160
 _COMMANDS_PER_TURN = 256
+_TABLE_BYTES_PER_COMMAND = 128
 
 _CONSUMING = (m.BasicQos, m.BasicConsume, m.BasicCancel, m.BasicRecover, m.BasicRecoverAsync)
 _PUBLISHING = (m.ConfirmSelect, m.TxSelect, m.TxCommit, m.TxRollback)
@@ -280,9 +281,10 @@ class AmqpChannel:
             if self.has_failed or not backlog:
                 break
             self._current, self._current_bytes = backlog[0][0], _size_of(backlog[0])
+            executed += 1 + (len(backlog[0][0]) + len(backlog[0][1])) // _TABLE_BYTES_PER_COMMAND
             self._waiting = self._try(backlog.popleft())
-            executed += 1
-            if self._waiting is None and not executed % _COMMANDS_PER_TURN:
+            if self._waiting is None and executed >= _COMMANDS_PER_TURN:
+                executed = 0
                 await asyncio.sleep(0)
         if self.is_open and (self.has_failed or self._is_ending):
             await self._release()

@@ -16,6 +16,7 @@ from node.rpc.errors import RequestRefused
 
 # Client libraries send this when the application has given no credentials.
 GUEST = Password("guest", "guest")
+_LOGIN_VALUES_MAX = 100
 
 
 def mechanisms(login: Login) -> list[str]:
@@ -50,7 +51,7 @@ def _credentials(mechanism: str, response: bytes) -> Credentials | None:
     if mechanism != "AMQPLAIN":
         return None
     try:
-        fields = decode_table(response)
+        fields = decode_table(response, _LOGIN_VALUES_MAX)
     except MalformedTable:
         fields = {}
     user, password = fields.get("LOGIN"), fields.get("PASSWORD")

@@ -43,11 +43,11 @@ _TEXT, _BYTES, _TABLE, _ARRAY, _VOID, _TIME, _FRACTION = b"SxFAVTD"
 class _TableReader:
     """Counts the values of one table, including those of nested tables and arrays."""
 
-    __slots__ = ("_data", "_values_left")
+    __slots__ = ("_data", "_values_left", "_values_max")
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, values_max: int = VALUES_MAX) -> None:
         self._data = data
-        self._values_left = VALUES_MAX
+        self._values_left = self._values_max = values_max
 
     def table(self, at: int, end: int, depth: int) -> dict[str, FieldValue]:
         table: dict[str, FieldValue] = {}
@@ -63,7 +63,7 @@ class _TableReader:
     def value(self, at: int, end: int, depth: int) -> tuple[FieldValue, int]:
         self._values_left -= 1
         if self._values_left < 0:
-            raise MalformedTable(f"a table has more than {VALUES_MAX} values")
+            raise MalformedTable(f"a table has more than {self._values_max} values")
         data = self._data
         kind = data[at]
         at += 1
@@ -105,13 +105,13 @@ class _TableReader:
         return values
 
 
-def decode_table(content: bytes) -> dict[str, FieldValue]:
+def decode_table(content: bytes, values_max: int = VALUES_MAX) -> dict[str, FieldValue]:
     """Decodes a table without its length prefix. Raises MalformedTable.
 
     The first of several fields with one name counts. Names that are not UTF-8 get surrogates.
     """
     try:
-        return _TableReader(content).table(0, len(content), 1)
+        return _TableReader(content, values_max).table(0, len(content), 1)
     except (IndexError, struct.error) as error:
         raise MalformedTable("a table is truncated") from error
 

@@ -22,7 +22,8 @@ SASL_MECHANISMS = ("PLAIN", scram.SHA_256, scram.SHA_512, "OAUTHBEARER")
 # because its format is free.
 TOKEN_USER = ":token"
 _JWT = re.compile(r"eyJ[\w-]+\.eyJ[\w-]+\.[\w-]+")
-_BEARER = re.compile(rb"[ny],[^,]*,\x01(?:[^\x01]*\x01)*?auth=(?i:bearer) +([!-~]+)\x01.*", re.S)
+_BEARER = re.compile(rb"\x01auth=(?i:bearer) +([!-~]+)\x01")
+_GS2_HEADER = re.compile(rb"[ny],[^,]*,(?=\x01)")
 
 
 class Login:
@@ -77,9 +78,7 @@ class Login:
         context = self._context_for(credentials)
         with ExitStack() as held:
             ticket = held.enter_context(await self._callers.connect(self._operation, context))
-            self._slots.check(context.principal)
-            self._slots.add(context.principal, 1)
-            held.callback(self._slots.add, context.principal, -1)
+            held.enter_context(self._slots.taken(context.principal))
             self._ticket.push(held.pop_all())
         ticket.on_revoked = lambda: self._on_revoked(
             ticket.revocation.error.message if ticket.revocation else ""
@@ -144,7 +143,8 @@ def plain_credentials(message: bytes) -> BearerToken | Password:
 
 def bearer_credentials(message: bytes) -> BearerToken:
     """Parses the first message of SASL OAUTHBEARER (RFC 7628). Raises RequestRefused."""
-    found = _BEARER.fullmatch(message)
+    header = _GS2_HEADER.match(message)
+    found = header and _BEARER.search(message, header.end())
     if found is None:
         raise RequestRefused("UNAUTHENTICATED", "the OAUTHBEARER message is malformed")
     return BearerToken(found[1].decode())

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from cluster.tasks import FailureReader, TaskGroup
 from node.api.broker import BrokerApi
-from node.api.work import InputTurns
+from node.api.turns import InputTurns
 from node.auth.shares import Slots
 from node.config import NodeConfig
 from node.observability.counters import NodeCounters, ProtocolCounters

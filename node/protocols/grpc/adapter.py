@@ -12,8 +12,11 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
+from node.api.turns import InputTurns
+from node.api.work import Steps
 from node.observability.counters import NodeCounters
 from node.protocols.grpc.legacy_clients import with_legacy_clients
+from node.protocols.grpc.request_size import LIST_ITEMS_MAX, check_request
 from node.rpc.backup_methods import IMPORT_PARTITION
 from node.rpc.call import Handler
 from node.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
@@ -21,10 +24,9 @@ from node.rpc.methods import PRODUCE, PRODUCE_STREAM
 from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 
 # Of all that brings no records. gRPC knows one limit for all methods, so these are measured here.
-# It takes 50 ms to decode that many bytes of the smallest fields there are.
 SMALL_REQUEST_BYTES_MAX = 2 << 20
-# In each of its lists. Methods allow that many or fewer, and some look at all before they count.
-LIST_ITEMS_MAX = 20_000
+# A larger request waits for a turn, and above the second size it is counted before it is decoded.
+_QUICK_BYTES_MAX, _UNCOUNTED_BYTES_MAX = 16 << 10, 128 << 10
 _BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path, IMPORT_PARTITION.path)
 
 _QUIET_S = 0.05
@@ -35,7 +37,8 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 class GrpcAdapter:
     """Wraps handlers, each call counted; above `calls_max` calls are refused with THROTTLED."""
 
-    def __init__(self, counters: NodeCounters, *, calls_max: int) -> None:
+    def __init__(self, counters: NodeCounters, *, calls_max: int, turns: InputTurns) -> None:
+        self._turns = turns
         self._counters = counters
         self._calls_max = calls_max
         self._begun = 0
@@ -57,6 +60,13 @@ class GrpcAdapter:
         # gRPC does not keep the decoded request until its call ends.
         encode = handler.method.encode_response
         match handler.method.kind:
+            # As a stream, a request is received only after its caller has been screened.
+            case Kind.UNARY if handler.screen is not None:
+                return grpc.stream_unary_rpc_method_handler(self._unary(handler), None, encode)
+            case Kind.SERVER_STREAM if handler.screen is not None:
+                return grpc.stream_stream_rpc_method_handler(
+                    self._server_stream(handler), None, encode
+                )
             case Kind.UNARY:
                 return grpc.unary_unary_rpc_method_handler(self._unary(handler), None, encode)
             case Kind.SERVER_STREAM:
@@ -71,14 +81,14 @@ class GrpcAdapter:
     # many megabytes waited for the garbage collector like that.
 
     def _unary(self, handler: Handler) -> Callable[..., Any]:
-        method, function = handler.method, handler.function
+        function = handler.function
 
-        async def behaviour(request: bytes, context: _Context) -> Any:
+        async def behaviour(request: Any, context: _Context) -> Any:
             self._enter()
             try:
                 self._check_cluster(context)
                 self._check_room()
-                return await function(_decoded(method, request), context)
+                return await function(await self._request(handler, request, context), context)
             except Exception as failure:  # becomes the call's status; bugs are logged there
                 status = self._status_of(failure)
             finally:
@@ -89,14 +99,16 @@ class GrpcAdapter:
         return behaviour
 
     def _server_stream(self, handler: Handler) -> Callable[..., Any]:
-        method, function = handler.method, handler.function
+        function = handler.function
 
-        async def behaviour(request: bytes, context: _Context) -> None:
+        async def behaviour(request: Any, context: _Context) -> None:
             self._enter()
             try:
                 self._check_cluster(context)
                 self._check_room()
-                async with aclosing(function(_decoded(method, request), context)) as responses:
+                async with aclosing(
+                    function(await self._request(handler, request, context), context)
+                ) as responses:
                     async for response in responses:
                         await context.write(response)
                         del response  # a stream that is idle would keep it
@@ -118,7 +130,7 @@ class GrpcAdapter:
             try:
                 self._check_cluster(context)
                 self._check_room()
-                await function(_all_decoded(method, requests), context)
+                await function(self._all_decoded(method, requests), context)
                 return
             except Exception as failure:
                 status = self._status_of(failure)
@@ -127,6 +139,30 @@ class GrpcAdapter:
             await context.abort(status.code, status.details, status.trailers)
 
         return behaviour
+
+    async def _request(self, handler: Handler, request: Any, context: _Context) -> Any:
+        """Returns the only request of a call, decoded. Raises RequestRefused."""
+        if handler.screen is not None:
+            await handler.screen(context)
+            if not isinstance(request := await context.read(), bytes):
+                raise RequestRefused("BAD_REQUEST", "the call has no request")
+        return await self._decoded(handler.method, request)
+
+    async def _all_decoded(
+        self, method: Method[Any, Any], requests: AsyncIterator[bytes]
+    ) -> AsyncIterator[Any]:
+        async for request in requests:
+            yield await self._decoded(method, request)
+
+    async def _decoded(self, method: Method[Any, Any], request: bytes) -> Any:
+        """Raises RequestRefused."""
+        try:
+            if len(request) <= _QUICK_BYTES_MAX or method.path in _BRING_RECORDS:
+                return method.decode_request(request)
+            return await self._turns.finish(_decoding(method, request))
+        except DecodeError as error:
+            text = f"the request cannot be decoded; text must be UTF-8: {error}"
+            raise RequestRefused("BAD_REQUEST", text) from error
 
     async def fall_quiet(self, *, within_s: float) -> None:
         """Returns when no call has begun for a moment, or the time is up. A gRPC server that is
@@ -169,25 +205,21 @@ class GrpcAdapter:
         return CallFailed(failure.code, failure.details, failure.trailers)
 
 
-def _decoded(method: Method[Any, Any], request: bytes) -> Any:
-    """Raises RequestRefused."""
-    brings_records = method.path in _BRING_RECORDS
-    if len(request) > SMALL_REQUEST_BYTES_MAX and not brings_records:
+def _decoding(method: Method[Any, Any], request: bytes) -> Steps[Any]:
+    if len(request) > SMALL_REQUEST_BYTES_MAX:
         raise RequestRefused(
             "BAD_REQUEST",
             f"the request has {len(request)} bytes, {SMALL_REQUEST_BYTES_MAX} are allowed:"
             " ask for less at a time",
         )
-    try:
-        decoded = method.decode_request(request)
-    except DecodeError as error:
-        text = f"the request cannot be decoded; text must be UTF-8: {error}"
-        raise RequestRefused("BAD_REQUEST", text) from error
-    if len(request) > LIST_ITEMS_MAX and not brings_records:
-        count, name = _longest_list(decoded)
-        if count > LIST_ITEMS_MAX:
-            del decoded  # else it lives as long as the exception, which knows this frame
-            raise bad_request(name, f"{count} given, {LIST_ITEMS_MAX} are allowed at a time")
+    if len(request) > _UNCOUNTED_BYTES_MAX:
+        yield 0
+        yield from check_request(method.path, request)
+    decoded = method.decode_request(request)
+    count, name = _longest_list(decoded)
+    if count > LIST_ITEMS_MAX:
+        del decoded  # else it lives as long as the exception, which knows this frame
+        raise bad_request(name, f"{count} given, {LIST_ITEMS_MAX} are allowed at a time")
     return decoded
 
 
@@ -200,10 +232,3 @@ def _longest_list(message: Message) -> tuple[int, str]:
         elif isinstance(value, Sized) and not isinstance(value, str | bytes):
             longest = max(longest, (len(value), field.name))
     return longest
-
-
-async def _all_decoded(
-    method: Method[Any, Any], requests: AsyncIterator[bytes]
-) -> AsyncIterator[Any]:
-    async for request in requests:
-        yield _decoded(method, request)

@@ -12,7 +12,7 @@ from node.console import static_root
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.http.administration import administration_endpoints
-from node.protocols.http.connection import ApiConnection
+from node.protocols.http.connection import ApiConnection, route_if_shallow
 from node.protocols.http.openapi import openapi_endpoint
 from node.protocols.http.pipeline import RequestPipeline
 from node.protocols.http.producing import produce_endpoint
@@ -52,6 +52,9 @@ class HttpAdapter(HttpServer):
 
     async def start(self, endpoint: str) -> None:
         await self._runner.setup()
+        server = self._runner.server
+        assert server is not None
+        server.request_handler = partial(route_if_shallow, server.request_handler)
         await super().start(endpoint)
 
     def start_draining(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import cast
 
 from aiohttp import web
@@ -11,6 +12,7 @@ from aiohttp.http import HttpProcessingError
 from cluster.tls_stream import TlsStream
 from node.api.connections import NAME_LENGTH_MAX, ClientActivity, LiveConnection, TrafficCounts
 from node.api.context import RequestContext
+from node.api.work import Steps
 from node.auth.credentials import AUTHORIZATION_BYTES_MAX
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
@@ -23,6 +25,8 @@ from quorumq.v1.connections_pb2 import ConnectionInfo
 LINE_BYTES_MAX = 32 << 10  # This fits the offsets of 1,000 partitions.
 HEADER_BYTES_MAX = AUTHORIZATION_BYTES_MAX + 100
 REQUEST_HEADERS_MAX = 64
+PATH_SEGMENTS_MAX = 1_000
+_LINES_MAX, _STEP_BYTES = 500, 8 << 10
 
 
 class HttpClient(LiveConnection):
@@ -82,6 +86,7 @@ class ApiConnection(web.RequestHandler):
         self._node = node
         self._protocol = protocol
         self._number = 0
+        self._unparsed = bytearray()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         node = self._node
@@ -99,7 +104,25 @@ class ApiConnection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         self.client.received_bytes += len(data)
-        super().data_received(data)
+        if not self._unparsed and data.count(b"\n") <= _LINES_MAX:
+            super().data_received(data)
+        elif data and self.transport is not None:
+            is_parsing = bool(self._unparsed)
+            self._unparsed += data
+            self.transport.pause_reading()
+            if not is_parsing:
+                self._node.turns.start(self._parse_in_steps())
+
+    def _parse_in_steps(self) -> Steps[None]:
+        """Each chunk of a body costs microseconds, and takes as little as two short lines."""
+        while self.transport is not None:
+            super().data_received(bytes(self._unparsed[:_STEP_BYTES]))
+            del self._unparsed[:_STEP_BYTES]
+            if not self._unparsed:
+                if not (self._reading_paused or getattr(self, "_buffer_paused", False)):
+                    self.transport.resume_reading()
+                return
+            yield 0
 
     def handle_error(
         self,
@@ -128,3 +151,13 @@ def client_of(request: web.BaseRequest) -> HttpClient:
     connection = request.protocol
     assert isinstance(connection, ApiConnection)
     return connection.client
+
+
+async def route_if_shallow(
+    route: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], request: web.BaseRequest
+) -> web.StreamResponse:
+    """Guards aiohttp's router, whose time grows with the square of the segments of a path."""
+    if request.rel_url.raw_path.count("/") <= PATH_SEGMENTS_MAX:
+        return await route(request)
+    text = f"the path has more than {PATH_SEGMENTS_MAX} segments"
+    return cast("ApiConnection", request.protocol).malformed_response(text)

@@ -25,7 +25,7 @@ JsonObject = dict[str, Any]
 
 _DECIMAL = re.compile(r"-?[0-9]{1,20}")
 _NOT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
-_FROM_URL_SAFE = str.maketrans("-_", "+/")
+_FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
 
 
 def parse_body(body: bytes) -> JsonObject:
@@ -148,8 +148,8 @@ def as_choice(value: object, path: str, choices: Collection[str]) -> str:
 
 def as_base64(value: object, path: str) -> bytes:
     """Accepts the standard and the URL-safe alphabet, with or without padding."""
-    text = as_text(value, path).translate(_FROM_URL_SAFE)
+    text = as_utf8(value, path).translate(_FROM_URL_SAFE)
     try:
-        return base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
+        return base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
     except ValueError:
         raise bad_request(path, "is not valid base64") from None

@@ -6,7 +6,6 @@ host check -> route -> origin check -> authentication -> body -> endpoint -> res
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -18,7 +17,8 @@ from node.protocols.http import json_input
 from node.protocols.http.browser_guard import SECURITY_HEADERS, check_content_type
 from node.protocols.http.connection import client_of
 from node.protocols.http.errors import HttpRefused, error_headers, http_status
-from node.protocols.http.exchange import PREFIX, Exchange, ForeignApi, JsonEndpoint
+from node.protocols.http.exchange import PREFIX, Exchange, ForeignApi, JsonEndpoint, JsonReply
+from node.protocols.http.json_output import encode
 from node.protocols.http.proto_json import to_json
 from node.protocols.http.request_parts import receive_body, request_context, timeout_s
 from node.protocols.http.server import HttpServer
@@ -30,7 +30,7 @@ from quorumq.channel import CLUSTER_ID_HEADER
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _JSON_HEADERS = {"Content-Type": "application/json", "Cache-Control": "no-store"}
-_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+_LARGE_REPLY_BYTES = 256 << 10
 
 
 class RequestPipeline:
@@ -44,6 +44,7 @@ class RequestPipeline:
         self._counters = server.node.counters
         # A single thread leaves the event loop half of the GIL, and bounds temporary memory.
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="http-json")
+        self._rendering = asyncio.Lock()
         self._endpoints: dict[object, JsonEndpoint] = {}  # by aiohttp's route
 
     def application(self, endpoints: Iterable[JsonEndpoint], static_root: Path) -> web.Application:
@@ -125,16 +126,31 @@ class RequestPipeline:
             if request.method in ("POST", "PUT"):
                 body = await receive_body(request, endpoint.body_bytes_max, exchange.transfer)
                 self._server.check_node(cluster_id)
-            with self._server.listener.busy(transport):
+            server = self._server
+            with server.listener.busy(transport), server.slots.taken(exchange.context.principal):
                 exchange.body_bytes = size = len(body)
                 exchange.body = await exchange.convert(size, partial(json_input.parse_body, body))
                 exchange.context.deadline = asyncio.get_running_loop().time() + within_s
                 reply = await endpoint.handle(exchange)
-                body = await exchange.convert(reply.size, lambda: _encode(reply.render()))
+                body = await self._rendered(reply, exchange)
         finally:
             self._counters.calls_now -= 1
             exchange.body = {}
         return web.Response(status=reply.status, body=body, headers=_JSON_HEADERS | reply.headers)
+
+    async def _rendered(self, reply: JsonReply, exchange: Exchange) -> bytes:
+        def render() -> bytes:
+            return encode(reply.render(), reply.size)
+
+        can_refuse = exchange.request.method == "GET" or exchange.on_undelivered is not None
+        if reply.size <= _LARGE_REPLY_BYTES or not can_refuse:
+            return await exchange.convert(reply.size, render)
+        # JSON can be six times as large, so each body is counted before the next one is built.
+        async with self._rendering:
+            exchange.transfer.reserve(reply.size)
+            body = await exchange.convert(reply.size, render)
+            exchange.transfer.hold(len(body))
+            return body
 
     def _error_response(self, failure: Exception, foreign: web.Request | None) -> web.Response:
         headers = dict(_JSON_HEADERS)
@@ -147,11 +163,11 @@ class RequestPipeline:
         self._counters.count_error(refused.reason)
         if foreign is not None:
             reply = self._foreign.error_reply(foreign, refused)
-            body = _encode(reply.render())
+            body = encode(reply.render())
             return web.Response(status=reply.status, body=body, headers=headers | reply.headers)
         return web.Response(
             status=http_status(refused),
-            body=_encode({"error": to_json(refused.error)}),
+            body=encode({"error": to_json(refused.error)}),
             headers=headers | error_headers(refused.error),
         )
 
@@ -171,10 +187,6 @@ class RequestPipeline:
         except ConnectionError:
             return False
         return True
-
-
-def _encode(document: object) -> bytes:
-    return b"" if document is None else f"{_ENCODER.encode(document)}\n".encode()
 
 
 async def _unreached(_request: web.Request) -> web.StreamResponse:

@@ -26,6 +26,7 @@ def request_context(request: web.Request, transport: asyncio.Transport) -> Reque
     return RequestContext(
         origin=cache(lambda: request_origin(request, origin_of(transport))),
         credentials=partial(_credentials, request),
+        is_call=True,
     )
 
 

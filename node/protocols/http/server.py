@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
+from node.auth.shares import Slots
 from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
@@ -66,6 +67,7 @@ class HttpServer:
         named = (host for host in own_hosts if "*" not in host)
         self.guard = BrowserGuard((*config.http_allowed_hosts, *named))
         self.budget = TransferBudget()
+        self.slots = Slots("connections_max", port.connections_max)
         self.active = ActiveRequests()
         self.is_draining = self._is_refusing = False
 

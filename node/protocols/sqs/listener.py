@@ -129,7 +129,10 @@ class SqsServer(HttpServer):
             with self.listener.busy(transport):
                 context = await self._caller(request, transport, body)
                 transfer.charge_to(context.principal.name)
-                return await self._protocol.handle(self._parts(request, transport, body), context)
+                with self.slots.taken(context.principal):
+                    return await self._protocol.handle(
+                        self._parts(request, transport, body), context
+                    )
         except ConnectionError:
             raise
         except Exception as failure:
@@ -145,7 +148,7 @@ class SqsServer(HttpServer):
         connection, mode = request.protocol, self._callers.auth_mode
         assert isinstance(connection, SqsPortConnection)
         context = RequestContext(
-            origin=lambda: request_origin(request, connection.origin(transport))
+            origin=lambda: request_origin(request, connection.origin(transport)), is_call=True
         )
         connection.client.note_request(request, context)
         if mode is not AuthMode.DISABLED:

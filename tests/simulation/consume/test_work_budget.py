@@ -58,3 +58,33 @@ def test_filtered_queues_share_the_budget_and_match_each_subject_once(
     play(scenario, partitions=2, nodes=1)
     assert 500 <= max(spent_us) < 1_000
     assert len(matched) == 2 * RECORDS
+
+
+@pytest.mark.parametrize(
+    "settings", [{"filter": 'key.contains("ab")'}, {"subject_filter": "#.a." * 100 + "b"}]
+)
+def test_one_costly_record_does_not_exceed_the_budget(
+    settings: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spend, spent_us = budget.WorkBudget.spend, [0]
+
+    def record_spending(self: budget.WorkBudget, cost_us: int) -> None:
+        spend(self, cost_us)
+        spent_us.append(cost_us)
+
+    monkeypatch.setattr(budget, "SLICE_US", 1_000)
+    monkeypatch.setattr(budget.WorkBudget, "spend", record_spending)
+
+    async def scenario(cluster: SimCluster) -> None:
+        await create_queue(cluster, "q", **settings)
+        costly = [
+            record(b"", key=b"a" * 900_000 + end.encode(), subject="a." * 450 + end) for end in "cb"
+        ]
+        async with SimConsumer(cluster, 1, name="q", window_records=9) as consumer:
+            for one in costly:
+                await store(cluster, batch_of([one]))
+            await consumer.until(1)
+            assert consumer.offsets() == [1]
+
+    play(scenario, partitions=1, nodes=1)
+    assert 1_000 < max(spent_us) < 11_000

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from node.filters.cel import FilterError, record_filter, stored_form
+from node.records.steps import completed
 from quorumq.records import HeaderValue, encoded_header
 from quorumq.v1 import records_pb2 as pb
 
@@ -154,3 +155,14 @@ def test_a_new_filter_cannot_compare_a_negation_with_another_type(comparison: st
 )
 def test_stored_filters_keep_their_meaning_where_cel_differs(expression: str) -> None:
     assert record_filter(expression)(record())
+
+
+@pytest.mark.parametrize("at", [None, 0, (256 << 10) - 1, 256 << 10, 1 << 20])
+def test_a_long_text_is_searched_in_steps(at):
+    key = bytearray(b"a" * (1 << 20))
+    if at is not None:
+        key[at:at] = b"bc"
+    passes, long = record_filter('key.contains("x") || key.contains("bc")'), record(bytes(key))
+    assert completed(passes.steps(long)) is passes(long) is (at is not None)
+    assert len(steps := list(passes.steps(long))) > 4
+    assert max(steps) < 2_000

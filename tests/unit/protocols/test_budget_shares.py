@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.api.work import InputTurns
+from node.api.turns import InputTurns
 from node.auth.quotas import Traffic
 from node.auth.shares import UserShares
 from node.protocols.connection import request_pools
@@ -86,3 +86,20 @@ async def test_costly_connections_take_one_turn_per_iteration():
     for served in range(1, 5):
         assert [one.turns for one in connections] == [1] * served + [0] * (4 - served)
         await asyncio.sleep(0)
+
+
+async def test_long_work_begins_at_once_and_then_runs_one_piece_at_a_time():
+    turns, done = InputTurns(count(step=0.004).__next__), []
+
+    def steps(name, length):
+        for _ in range(length):
+            done.append(name)
+            yield 0
+        if name == "b":
+            raise ValueError(name)
+        return name
+
+    work = (turns.finish(steps(*one)) for one in (("a", 9), ("b", 3), ("c", 0)))
+    a, b, c = await asyncio.gather(*work, return_exceptions=True)
+    assert (a, type(b), c) == ("a", ValueError, "c")
+    assert "".join(done) == "aaaaaabaaabb"

@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from node.api.turns import InputTurns
 from node.observability.counters import NodeCounters
 from node.protocols.grpc.adapter import GrpcAdapter
 from node.rpc.call import Handler
@@ -46,7 +47,7 @@ async def test_a_refused_request_is_freed_at_once(kind: Kind, function: Callable
 
     method: Method[Any, Any] = Method("/test.Service/Refuse", kind, bytes, decode, bytes, bytes)
     server = grpc.aio.server()
-    adapter = GrpcAdapter(NodeCounters(), calls_max=1)
+    adapter = GrpcAdapter(NodeCounters(), calls_max=1, turns=InputTurns())
     server.add_generic_rpc_handlers(
         tuple(adapter.generic_handlers({method.path: Handler(method, function)}))
     )

@@ -15,8 +15,8 @@ from node.consume.queue.scheduling.budget import (
     ROW_US,
     WorkBudget,
 )
-from node.filters.subjects import SubjectTrie
-from node.partition.offset_bits import first_bit, run_bits
+from node.filters.subjects import SubjectTrie, matches_subject
+from node.partition.offset_bits import first_bit, offsets_of, run_bits
 from node.records.batches import BatchCutter
 from node.records.compression import decompressed
 from node.records.ingest import BYTES_LIMIT
@@ -41,6 +41,7 @@ class _SubjectMatches:
     first: int
     end: int
     bits: dict[str, int] = field(default_factory=dict)
+    undecided: int = 0  # The trie gave up at these places, so each queue matches them itself.
 
 
 @dataclass(slots=True)
@@ -209,14 +210,23 @@ class BatchReader:
         known = len(matches.bits)
         while matches.end < end:
             patterns, steps = trie.match(records[matches.end].subject)
-            for found in patterns:
+            if patterns is None:
+                matches.undecided |= 1 << matches.end
+            for found in patterns or ():
                 matches.bits[found] = matches.bits.get(found, 0) | 1 << matches.end
             matches.end += 1
-            self.budget.spend(RECORD_US * (1 + steps + len(patterns)))
+            self.budget.spend(RECORD_US * (1 + steps + len(patterns or ())))
             if not has_time():
                 break
         self._cache.grow(batch, (len(matches.bits) - known) * (64 + stored.record_count // 8))
-        return matches.bits.get(pattern, 0), min(end, matches.end)
+        bits, end = matches.bits.get(pattern, 0), min(end, matches.end)
+        for place in offsets_of(0, matches.undecided & run_bits(first, end - first)):
+            subject = records[place].subject
+            bits |= matches_subject(pattern, subject) << place
+            self.budget.spend(RECORD_US * len(subject) // 4)
+            if not has_time():
+                return bits, place + 1
+        return bits, end
 
     def _cached_row(self, offset: int) -> RecordRow | None:
         if self.store.machine.live_offset(offset) != offset:

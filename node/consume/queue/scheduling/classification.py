@@ -12,6 +12,7 @@ from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
 from node.consume.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.consume.queue.scheduling.expiry import declared_expiries_ms
 from node.consume.queue.scheduling.tenant_fairness import tenants_of
+from node.filters.cel import record_filter
 from node.filters.records import record_predicate
 from node.filters.selector import compile_selector
 from node.metadata.topics.subscription_settings import QueueSettings
@@ -21,6 +22,7 @@ from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
 from node.partition.queue_turn import RecordGroup, Sorting
 from node.records.ingest import FEATURES, SCHEDULED
+from node.records.steps import Steps
 from node.replica.store import row_features
 from node.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
@@ -83,6 +85,8 @@ class Classifier:
         self._settings = settings
         self._defers = reader.store.machine.machine_version >= features.PROMOTION
         self._scanned_to = 0
+        # This is the offset, the filter and the progress of a record that is still undecided.
+        self._deciding: tuple[tuple[int, str], Steps[bool]] | None = None
         self._promised = 0
         self._scheduled_end = 0  # the end of the last batch seen with priorities, delays or TTLs
         self._addressed_end = 0  # the end of the last redriven batch seen
@@ -230,10 +234,11 @@ class Classifier:
             matches, end = reader.match(stored, settings.subject_filter, first, first + count)
             count = end - first
             wanted = matches >> first & run_bits(0, count)
-        if wanted and (is_wanted := record_predicate(settings.filter, settings.selector)):
+        if wanted and settings.filter:
+            wanted, count = self._apply_filter(stored, first, wanted, count)
+        if wanted and (is_wanted := record_predicate("", settings.selector)):
             records = reader.records(stored)
-            cost_us = _HEADERS_US + len(settings.filter) // _FILTER_CHARACTERS_PER_US
-            cost_us += compile_selector(settings.selector).cost_us if settings.selector else 0
+            cost_us = _HEADERS_US + compile_selector(settings.selector).cost_us
             has_time = reader.budget.time_slice()
             for place in offsets_of(0, wanted):
                 if not is_wanted(records[first + place]):
@@ -241,6 +246,34 @@ class Classifier:
                 reader.budget.spend(cost_us)
                 if not has_time():
                     return wanted & run_bits(0, place + 1), place + 1
+        return wanted, count
+
+    def _apply_filter(
+        self, stored: RecordRow, first: int, wanted: int, count: int
+    ) -> tuple[int, int]:
+        """Narrows the result of `_filter`. A costly record may need several time slices."""
+        text, budget, records = (
+            self._settings.filter,
+            self._reader.budget,
+            self._reader.records(stored),
+        )
+        passes, has_time = record_filter(text), budget.time_slice()
+        cost_us = _HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
+        for place in offsets_of(0, wanted):
+            key = stored.base_offset + first + place, text
+            if self._deciding is None or self._deciding[0] != key:
+                self._deciding = key, passes.steps(records[first + place])
+            try:
+                while True:
+                    budget.spend(next(self._deciding[1]))
+                    if not has_time():
+                        return wanted & run_bits(0, place), place
+            except StopIteration as end:
+                wanted ^= (not end.value) << place
+            self._deciding = None
+            budget.spend(cost_us)
+            if not has_time():
+                return wanted & run_bits(0, place + 1), place + 1
         return wanted, count
 
     @property

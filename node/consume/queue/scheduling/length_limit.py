@@ -14,7 +14,7 @@ from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.ready_bytes import ReadyBytes, UnstableBytes
 from node.consume.queue.scheduling.ready_rows import ReadyRows
 from node.filters.records import record_predicate
-from node.filters.subjects import SubjectTrie
+from node.filters.subjects import matches_subject
 from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.partition.commands import Append, Appended, SequenceRules
 from node.partition.offset_bits import lowest
@@ -189,15 +189,14 @@ class LengthLimit:
     def _ready_places(self, append: Append, settings: QueueSettings) -> list[int]:
         """Returns the places of the records that will be ready when they are stored."""
         now_ms, reader = append.stamp.wall_time_ms, self._reader
-        subjects, places = SubjectTrie(), list[int]()
-        subjects.add(settings.subject_filter or "#")
+        pattern, places = settings.subject_filter, list[int]()
         is_wanted = record_predicate(settings.filter, settings.selector)
         reader.budget.spend(ROW_US * append.record_count)
         for place, record in enumerate(records_in(append)):
             if (
                 (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
                 and not 0 < record.expires_at_ms <= now_ms
-                and subjects.match(record.subject)[0]
+                and (not pattern or matches_subject(pattern, record.subject))
                 and (is_wanted is None or is_wanted(record))
             ):
                 places.append(place)

@@ -19,6 +19,7 @@ from node.metadata.topics.subscription_settings import check_lease
 from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
 from node.partition.queue_turn import EXPIRE_NOW, SettlementOutcome
 from node.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest
+from node.records.steps import Steps, completed, in_turns
 from node.replica.local import LocalReplica
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
@@ -28,6 +29,7 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import records_pb2
 
 SETTLEMENTS_MAX = 10_000
+_RESULTS_PER_STEP, _RESULT_US = 2_000, 5
 RANGES_MAX = 20_000  # A replica applies them without yielding, which takes it 40 ms.
 RETRY_DELAY_MS_MAX = 31_536_000_000
 DEAD_LETTER_HEADERS_MAX = 100
@@ -119,12 +121,12 @@ class SettlementForwarder:
         """Returns a result for each range or receipt, or one for a settlement without any. Raises
         RequestRefused, before anything is settled, if the request is malformed."""
         try:
-            plan = plan_settlements(self._router, topic, subscription_id, settlements)
+            plan = await in_turns(_plan(self._router, topic, subscription_id, settlements))
         except RequestRefused as refused:
             if refused.reason != "PARTITION_NOT_FOUND":
                 raise
             topic = await self._router.with_partition(topic, topic.partitions, deadline)
-            plan = plan_settlements(self._router, topic, subscription_id, settlements)
+            plan = await in_turns(_plan(self._router, topic, subscription_id, settlements))
         await self.forward(topic, plan, deadline)
         return plan.results
 
@@ -185,6 +187,15 @@ def plan_settlements(
     settlements: Sequence[pb.Settlement],
 ) -> SettlementPlan:
     """Validates settlements and groups them by partition. Raises RequestRefused."""
+    return completed(_plan(router, topic, subscription_id, settlements))
+
+
+def _plan(
+    router: PartitionRouter,
+    topic: Topic,
+    subscription_id: str,
+    settlements: Sequence[pb.Settlement],
+) -> Steps[SettlementPlan]:
     if not 1 <= len(settlements) <= SETTLEMENTS_MAX:
         raise bad_request(
             "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
@@ -194,6 +205,7 @@ def plan_settlements(
         raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
     results: list[pb.SettlementResult] = []
     by_partition: dict[int, list[_Round]] = {}
+    yielded = 0
     for number, settlement in enumerate(settlements):
         name = f"settlements[{number}]"
         parts: tuple[pb.Settlement, ...] = (settlement,)
@@ -210,6 +222,9 @@ def plan_settlements(
                 rounds.append(_Round(partition, request))
                 rounds[-1].must_end_before(part)
             _add(rounds[-1], part, name, results)
+            if len(results) - yielded >= _RESULTS_PER_STEP:
+                yield _RESULT_US * (len(results) - yielded)
+                yielded = len(results)
     return SettlementPlan(results, by_partition)
 
 

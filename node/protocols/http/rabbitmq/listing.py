@@ -86,6 +86,8 @@ def _sort(items: list[JsonObject], path: list[str], is_reversed: bool) -> None:
         value: Any = item
         for field in path:
             value = value.get(field) if isinstance(value, dict) else None
+            if value is None:
+                break
         number = value if isinstance(value, int | float) else 0
         text = value if isinstance(value, str) else ""
         return number, text, item.get("vhost", ""), item.get("name", "")

@@ -1,0 +1,61 @@
+"""Counts the fields of a request before it is decoded.
+
+The protobuf library cannot be interrupted. It spends up to 150 bytes and 0.2 µs on an empty
+message, which takes two bytes to send.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cache
+from typing import Any
+
+from google.protobuf import descriptor_pool
+
+from node.records.steps import Steps
+from node.records.wire_fields import fields_of
+from node.rpc.errors import bad_request
+
+# In each of its lists. Methods allow that many or fewer, and some look at all before they count.
+LIST_ITEMS_MAX = 20_000
+# A message counts with the fields that it declares. This allows 400,000 headers or 160,000 records.
+FIELDS_MAX = 2_400_000
+_FIELDS_PER_MESSAGE = 3
+_FIELDS_PER_STEP = 2_000
+_OTHER = ("request", None, 0)
+
+
+def check_request(path: str, request: bytes) -> Steps[None]:
+    """Raises RequestRefused if decoding would build too much, or DecodeError."""
+    _, service, name = path.split("/")
+    pool: Any = descriptor_pool.Default()  # type: ignore[no-untyped-call]
+    root = pool.FindServiceByName(service).methods_by_name[name].input_type
+    unread, listed = [(root, memoryview(request))], Counter[int]()
+    seen = weight = 0
+    while unread:
+        message, data = unread.pop()
+        known = _message_fields(message)
+        for number, _, value, end in fields_of(data):
+            field, inner, size = known.get(number, _OTHER)
+            if inner is not None and end > value:
+                unread.append((inner, data[value:end]))
+            if message is root:  # This covers the lists of legacy clients, under other numbers.
+                listed[number] += 1
+                if listed[number] > LIST_ITEMS_MAX:
+                    raise bad_request(field, f"has more than {LIST_ITEMS_MAX} items")
+            if (weight := weight + size) > FIELDS_MAX:
+                raise bad_request(field, "has too many items in all: send less at a time")
+            if not (seen := seen + 1) % _FIELDS_PER_STEP:
+                yield _FIELDS_PER_STEP
+
+
+@cache
+def _message_fields(message: Any) -> dict[int, tuple[str, Any, int]]:
+    """Returns each field's name, its type if that contains further messages, and its weight."""
+    found = {}
+    for field in message.fields:
+        inner = field.message_type
+        has_messages = inner is not None and any(one.message_type for one in inner.fields)
+        weight = 0 if inner is None else _FIELDS_PER_MESSAGE + len(inner.fields)
+        found[field.number] = field.name, inner if has_messages else None, weight
+    return found
