@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from xml.etree import ElementTree
 
 import aiohttp
 import pytest
@@ -187,3 +188,14 @@ async def test_connections_are_bounded_and_a_stopping_node_answers_long_polls():
             assert answer.startswith(b"HTTP/1.1 200 ")
             assert answer.endswith(b"\r\n\r\n{}")
             assert b"Connection: close" in answer
+
+
+async def test_a_query_request_gets_long_xml_or_the_json_that_it_accepts(node):
+    url, text = await create_queue(node, "formats"), "&" * 1_000_000
+    await call(node, "SendMessage", QueueUrl=url, MessageBody=text)
+    form = {"Action": "ReceiveMessage", "VisibilityTimeout": 0, "WaitTimeSeconds": 10}
+    async with aiohttp.request("POST", url, data=form) as xml:
+        assert ElementTree.fromstring(await xml.read()).findtext(".//{*}Body") == text
+    async with aiohttp.request("POST", url, data=form, headers={"Accept": "application/json"}) as r:
+        result = (await r.json())["ReceiveMessageResponse"]["ReceiveMessageResult"]
+    assert result["messages"][0]["Body"] == text

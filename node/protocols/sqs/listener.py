@@ -37,6 +37,7 @@ from node.protocols.sqs.protocol import OPERATIONS, SqsProtocol
 from node.rpc.errors import RequestRefused, refused_of
 
 HEADER_BYTES_MAX = 8 << 10
+_WRITE_BYTES_MAX = 4 << 20  # aiohttp copies what it writes.
 _KEY_ID = re.compile(rf"{signature.ALGORITHM} +Credential=(\w+)/")
 _AUTHORITY = re.compile(r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9_.-]{1,253})(?::[0-9]{1,5})?")
 
@@ -101,13 +102,17 @@ class SqsServer(HttpServer):
             try:
                 answer = await self._answer(request, transport, transfer)
                 self._counted.count(answer.operation, answer.error_code)
-                response = _http_response(answer)
+                is_long = len(answer.body) > _WRITE_BYTES_MAX
+                response = _streamed_response(answer) if is_long else _http_response(answer)
                 if self.is_draining or not request.content.is_eof():
                     response.force_close()
                 client_of(request).sent_bytes += len(answer.body)
                 if transfer.hold(len(answer.body)):
                     with transfer.waiting_for_client():
                         await response.prepare(request)
+                        for at in range(0, len(answer.body) if is_long else 0, _WRITE_BYTES_MAX):
+                            await response.write(answer.body[at : at + _WRITE_BYTES_MAX])
+                            await asyncio.sleep(0)
                         await response.write_eof()
                 return response
             except ConnectionError:
@@ -211,3 +216,8 @@ def _http_response(answer: SqsResponse) -> web.Response:
     response = web.Response(status=answer.status, body=answer.body, headers=answer.headers)
     response.headers["Server"] = "quorumq"
     return response
+
+
+def _streamed_response(answer: SqsResponse) -> web.StreamResponse:
+    headers = {**answer.headers, "Server": "quorumq", "Content-Length": str(len(answer.body))}
+    return web.StreamResponse(status=answer.status, headers=headers)
