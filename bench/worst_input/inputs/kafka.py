@@ -25,8 +25,8 @@ _NAMES = 10_000
 _BATCH_BYTES = (16 << 20) - 4_096
 _GZIP, _SNAPPY, _LZ4, _ZSTD = 1, 2, 3, 4
 _MODULES = ("admin", "consumer", "consumer.group", "metadata", "producer")
-_REQUESTS = {
-    kind.name.removesuffix("Request"): kind
+_REQUESTS: dict[str, Any] = {
+    name.removesuffix("Request"): kind
     for module in _MODULES
     for name, kind in vars(import_module(f"kafka.protocol.{module}")).items()
     if name.endswith("Request") and isinstance(kind, type) and issubclass(kind, ApiMessage)

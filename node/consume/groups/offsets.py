@@ -70,7 +70,7 @@ class GroupOffsets:
 
     def is_queue(self, key: str, name: str) -> bool:
         topic = self._catalog.topic_by_name(name)
-        row = topic and self._catalog.subscription_by_name(topic.number, key)
+        row = self._catalog.subscription_by_name(topic.number, key) if topic else None
         return row is not None and row.kind is not SubscriptionKind.STREAM
 
     def is_kept(self, key: str, name: str) -> bool:

@@ -200,7 +200,7 @@ def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes
     if size <= RUN_BYTES:
         return zstandard.compress(b"".join(parts), _ZSTD_LEVEL)
     stream, compressed = zstandard.ZstdCompressor(_ZSTD_LEVEL).compressobj(size), []
-    for part in map(memoryview, parts):
+    for part in parts:
         for at in range(0, len(part), RUN_BYTES):
             compressed.append(stream.compress(chunk := part[at : at + RUN_BYTES]))
             yield len(chunk) // 2

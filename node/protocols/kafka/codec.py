@@ -61,10 +61,11 @@ def parse_request(frame: bytes | memoryview, routes: Mapping[int, KafkaRoute]) -
         body: Any = data[at:]
         check = RequestCheck(body, is_flexible=is_flexible)
         if not route.is_raw:
-            end = check.struct(route.request._struct, version)
+            try:
+                end = check.struct(route.request._struct, version)
+            except LongStruct:
+                return ParsedRequest(route, version, correlation_id, client_id, body, is_long=True)
             body = route.request.decode(body[:end], version=version)
-    except LongStruct:
-        return ParsedRequest(route, version, correlation_id, client_id, body, is_long=True)
     except _UNDECODABLE as error:
         raise MalformedRequest(f"the request cannot be decoded: {error}") from None
     return ParsedRequest(route, version, correlation_id, client_id, body, check.elements)
