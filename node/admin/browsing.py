@@ -13,8 +13,7 @@ from typing import NamedTuple
 
 from node.consume.queue.coverage import PacedFilter
 from node.entries.index import shown_id
-from node.filters.jms_fields import selector_lookup
-from node.filters.selector import compile_selector
+from node.filters.paced_selector import PacedSelector
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
@@ -36,7 +35,6 @@ _LOOK_S = 1.0
 # Of one step, between which the loop goes on.
 _RECORDS_AT_ONCE = 1_000
 _ROWS_AT_ONCE = 10_000
-_SELECTOR_US = 10_000
 
 _NEVER_LEASED = Waiting(0, 0, History(), 0)
 
@@ -57,9 +55,8 @@ async def browse(
     on. Raises CorruptRow, CorruptEntry."""
     response, store = pb.BrowseRecordsResponse(), local.store
     position, looked_at, size = int(request.page_token), 0, 0
-    within, at_once = Deadline(_LOOK_S), _RECORDS_AT_ONCE
-    if request.selector:
-        at_once = max(1, min(at_once, _SELECTOR_US // compile_selector(request.selector).cost_us))
+    within = Deadline(_LOOK_S)
+    selector = PacedSelector(request.selector) if request.selector else None
     while looked_at < _RECORDS_LOOKED_AT_MAX and within.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
@@ -73,7 +70,7 @@ async def browse(
         if columns.subscription_id not in ("", queue.subscription_id):  # it came back to another
             position, looked_at = stored.row.next_offset, looked_at + stored.row.record_count
             continue
-        end = min(begin + at_once, stored.row.next_offset, store.machine.next_offset)
+        end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
         if len(rows) == _RECORDS_AT_ONCE:  # of the others nothing is known here
             end = min(end, rows[-1].offset + 1)
         bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
@@ -90,12 +87,15 @@ async def browse(
                 partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
             )
             _tell_state(shown, queue, *held[offset])
-            if not _is_wanted(request, shown, body):
-                continue
-            shown.entry_id = shown_id(store, stored.row, offset)
-            response.records.append(shown)
-            size += shown.ByteSize()
-            if len(response.records) == request.page_size or size > BYTES_MAX:
+            if await _is_wanted(request, selector, shown, body):
+                shown.entry_id = shown_id(store, stored.row, offset)
+                response.records.append(shown)
+                size += shown.ByteSize()
+            if (
+                len(response.records) == request.page_size
+                or size > BYTES_MAX
+                or not within.left_s()
+            ):
                 response.next_page_token = str(offset + 1)
                 return response
         position, looked_at = end, looked_at + end - begin
@@ -156,7 +156,12 @@ def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, ho
             shown.state = pb.RECORD_STATE_WAITING
 
 
-def _is_wanted(request: pb.BrowseRecordsRequest, shown: pb.BrowsedRecord, body: bytes) -> bool:
+async def _is_wanted(
+    request: pb.BrowseRecordsRequest,
+    selector: PacedSelector | None,
+    shown: pb.BrowsedRecord,
+    body: bytes,
+) -> bool:
     """Adds the record if it is."""
     if request.states and shown.state not in request.states:
         return False
@@ -169,10 +174,10 @@ def _is_wanted(request: pb.BrowseRecordsRequest, shown: pb.BrowsedRecord, body: 
         values = [header.value for header in record.headers if header.name == request.header_name]
         if not values or (request.HasField("header_value") and request.header_value not in values):
             return False
-    if request.selector:
+    if selector is not None:
         # A waiting record is judged as it would be for its next delivery.
         count = shown.delivery_count + (shown.state != pb.RECORD_STATE_LEASED)
-        if not compile_selector(request.selector).matches(selector_lookup(record, count)):
+        if not await selector.matches(record, count):
             return False
     if len(body) <= _RECORD_BYTES_MAX:
         shown.record.CopyFrom(record)

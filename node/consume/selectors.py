@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.filters.jms_fields import selector_lookup
-from node.filters.selector import SelectorError, compile_selector
+from node.filters.selector import SelectorError, admit_selector
 from node.rpc.errors import bad_request
 from quorumq.v1.records_pb2 import Record
 
@@ -11,7 +11,7 @@ from quorumq.v1.records_pb2 import Record
 def check_selector(field: str, text: str) -> None:
     """Raises RequestRefused BAD_REQUEST if the text is not a selector."""
     try:
-        compile_selector(text)
+        admit_selector(text)
     except SelectorError as error:
         raise bad_request(field, str(error)) from error
 

@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import islice
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -33,6 +35,7 @@ from node.filters.java_values import (
     PropertyValue,
     UntypedText,
 )
+from node.filters.selector import Values
 from node.records.deaths import deaths_of
 from node.records.ingest import (
     HEADER_NAME_BYTES_MAX,
@@ -41,6 +44,7 @@ from node.records.ingest import (
     PRIORITY_MAX,
     RESERVED_PREFIX,
 )
+from node.records.wire_fields import fields_of
 from node.v1.jms_record_pb2 import JmsRecordDetails
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DeathHistory
@@ -52,6 +56,13 @@ EXPIRED_CAUSE = "Message Expired"
 # The broker appends headers of its own. Further properties are stored in the protocol data.
 _PROPERTY_HEADERS_MAX = HEADERS_MAX - 100
 _CACHED_DETAILS_BYTES_MAX = 512
+# A value with more halves of surrogate pairs is binary. Where a text is needed, this much of a
+# binary value is shown.
+HALVES_MAX, ESCAPED_BYTES_MAX = 8, 8_192
+_HALF, _HALF_START = re.compile(rb"\xed[\xa0-\xbf]"), 0xED
+# No adapter writes more fields: a type and a value for each of 10,000 properties, and a few others.
+_DETAILS_FIELDS_MAX = 20_100
+_DETAILS_BYTES_PER_US, _DETAILS_US_MAX = 16, 30_000
 
 # Maps each JMS header to its record header. The order gives the bits of `well_known_headers`.
 _WELL_KNOWN = {
@@ -214,8 +225,8 @@ def failure_cause(history: DeathHistory) -> str:
     return EXPIRED_CAUSE if is_expired else history.origin.reason or "rejected"
 
 
-def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Callable[[str], object]:
-    """Returns the argument of `Selector.matches`. Several selectors may share it.
+def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
+    """Returns the argument of `Selector.selects`. Several selectors may share it.
 
     `delivery_count` includes the delivery for which the record is being selected.
     """
@@ -240,7 +251,8 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Callable[[str
         letter = details.letters.get(name)
         return value if letter is None else _narrowed(value, letter)
 
-    return lookup
+    details_us = min(len(record.protocol_data) // _DETAILS_BYTES_PER_US, _DETAILS_US_MAX)
+    return Values(lookup, 2 + len(record.headers) + details_us)
 
 
 def _well_known_text(
@@ -262,7 +274,7 @@ def _group_id(record: pb.Record) -> str | None:
     if not record.HasField("key"):
         return None
     text = _decoded(record.key)
-    return text if isinstance(text, str) else text.decode(errors="backslashreplace")
+    return text if isinstance(text, str) else _escaped(text)
 
 
 def _group_sequence(record: pb.Record, details: _Details | None) -> int:
@@ -312,6 +324,8 @@ def _details_of(record: pb.Record) -> _Details | None:
 
 def _parsed_details(data: bytes) -> _Details | None:
     try:
+        if len(data) > 2 * _DETAILS_FIELDS_MAX and _has_too_many_fields(data):
+            return None
         stored = JmsRecordDetails.FromString(data[1:])
     except DecodeError:
         return None
@@ -329,6 +343,11 @@ def _parsed_details(data: bytes) -> _Details | None:
         {entry[1:]: entry[:1] for entry in stored.narrow_types},
         {jms: n if bits >> bit & 1 else jms for bit, (jms, n) in enumerate(_WELL_KNOWN.items())},
     )
+
+
+def _has_too_many_fields(data: bytes) -> bool:
+    fields = fields_of(memoryview(data)[1:])
+    return next(islice(fields, _DETAILS_FIELDS_MAX, None), None) is not None
 
 
 _cached_details = lru_cache(maxsize=256)(_parsed_details)
@@ -388,7 +407,7 @@ def _narrowed(value: Any, letter: str) -> PropertyValue:
 
 def _text(value: PropertyValue) -> str | None:
     if isinstance(value, bytes):
-        return value.decode(errors="backslashreplace")
+        return _escaped(value)
     return None if value is None else str(value)
 
 
@@ -399,6 +418,15 @@ def _encoded(text: str) -> bytes:
 
 def _decoded(data: bytes) -> str | bytes:
     try:
-        return data.decode(errors="surrogatepass")
-    except UnicodeDecodeError:
-        return data
+        return data.decode()
+    except UnicodeDecodeError as error:
+        has_half = data[error.start] == _HALF_START
+    # Each half of a pair takes as long as hundreds of other characters.
+    if has_half and len(_HALF.split(data, HALVES_MAX + 1)) <= HALVES_MAX + 1:
+        with suppress(UnicodeDecodeError):
+            return data.decode(errors="surrogatepass")
+    return data
+
+
+def _escaped(data: bytes) -> str:
+    return data[:ESCAPED_BYTES_MAX].decode(errors="backslashreplace")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from decimal import Decimal
+from functools import lru_cache
 from struct import Struct
 
 from node.filters.java_values import JavaByte, JavaFloat, JavaInt, JavaShort
@@ -81,10 +82,17 @@ def float_text(value: float) -> str:
         return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
     shortest = float.__repr__(value)
     if type(value) is JavaFloat:
-        candidates = (f"{value:.{digits}e}" for digits in range(1, 9))
-        shortest = next((one for one in candidates if to_float(float(one)) == value), shortest)
+        shortest = _shortened(shortest)
     if value == 0 or 1e-3 <= abs(value) < 1e7:
         return repr(float(shortest))
     number = Decimal(shortest)
     digits = "".join(map(str, number.as_tuple().digits)).rstrip("0")
     return f"{'-' * (value < 0)}{digits[0]}.{digits[1:] or 0}E{number.adjusted()}"
+
+
+@lru_cache(maxsize=256)
+def _shortened(text: str) -> str:
+    """Returns the shortest text that rounds to the same 32 bits."""
+    value = float(text)
+    candidates = (f"{value:.{digits}e}" for digits in range(1, 9))
+    return next((one for one in candidates if to_float(float(one)) == value), text)

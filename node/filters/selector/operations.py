@@ -35,6 +35,7 @@ _PROMOTIONS: dict[tuple[type, type], type] = {
     for right_rank, right in enumerate(_PRIMITIVES)
     if left_rank <= right_rank or right in (JavaInt, int)
 }
+_ENCODED_CHARACTERS = 64
 _BOOLEANS = {"true": True, "false": False}
 
 
@@ -48,7 +49,7 @@ def compare(left: Any, right: Any, converts_strings: bool) -> int | None:
     if (common := _PROMOTIONS.get((left_type, right_type))) is not None:
         return _compare_numbers(left, right, common)
     if left_type in _TEXTS and right_type in _TEXTS:
-        return _sign(_code_units(left), _code_units(right))
+        return _compare_texts(left, right)
     if left_type is UntypedText or right_type is UntypedText:
         return _compare_untyped(left, right)
     if left_type is right_type:
@@ -76,11 +77,19 @@ def _sign(left: Any, right: Any) -> int:
     return -1 if left < right else 1 if left > right else 0
 
 
-def _code_units(text: str) -> bytes:
-    """Java orders strings by their UTF-16 code units."""
-    if len(text) > TEXT_CHARACTERS_MAX:
+def _compare_texts(left: str, right: str) -> int:
+    """Java orders strings by their UTF-16 code units. Encoding is slow, so it is done only around
+    the first difference."""
+    if max(len(left), len(right)) > TEXT_CHARACTERS_MAX:
         raise EvaluationFailed
-    return text.encode("utf-16-be", "surrogatepass")
+    start, end = 0, min(len(left), len(right))
+    while end - start > _ENCODED_CHARACTERS:
+        middle = (start + end) // 2
+        is_same = left[start:middle] == right[start:middle]
+        start, end = (middle, end) if is_same else (start, middle)
+    return _sign(
+        *(one[start : end + 2].encode("utf-16-be", "surrogatepass") for one in (left, right))
+    )
 
 
 def _compare_numbers(left: float, right: float, common: type) -> int:

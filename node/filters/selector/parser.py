@@ -111,7 +111,7 @@ class Parser:
                 "the parts of LIKE patterns that lie between two % and contain _"
                 f" may have at most {SLOW_LIKE_CHARACTERS_MAX} characters in all",
             )
-        self.operands += 1 + text.count("%")
+        self.operands += 1 + text.count("%") + len(text) // 256
         return build.like(left, pattern)
 
     def _in(self, left: Expression, sign: Token) -> Expression:

@@ -24,7 +24,7 @@ from node.rpc.errors import RequestRefused, bad_request
 # A cursor takes no further batch while it has this much to deliver.
 BUFFER_BYTES_MAX = 256 << 10
 # These estimate the cost of a delivery, and bound the work of one step.
-_RECORD_US, _STEP_US = 25, 2_500
+_RECORD_US, _HEADER_US, _STEP_US = 25, 2, 2_500
 
 
 class TopicCursor:
@@ -129,13 +129,16 @@ class TopicCursor:
             batch = self._batches[0]
             offset, record = batch.records[self._next]
             self._step(batch)
-            spent_us += 1 if selector is None else selector.cost_us
+            spent_us += 1
             ends_ms = (
                 batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
             )
-            is_live = not 0 < ends_ms <= now_ms
-            if is_live and (selector is None or selector.matches(selector_lookup(record))):
-                spent_us += _RECORD_US
+            is_wanted = not 0 < ends_ms <= now_ms
+            if is_wanted and selector is not None:
+                is_wanted = selector.selects(values := selector_lookup(record))
+                spent_us += values.spent_us
+            if is_wanted:
+                spent_us += _RECORD_US + _HEADER_US * len(record.headers)
                 receiver.deliver(SourcedMessage(record, 1, (batch.partition, offset)))
         return spent_us
 

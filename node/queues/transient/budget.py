@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.consume.queue.scheduling.budget import WorkBudget
 from node.observability.counters import NodeCounters
 
 NODE_BYTES_MAX = 128 << 20
@@ -26,6 +27,7 @@ class TransientBudget:
         node_bytes_max: int = NODE_BYTES_MAX,
         queue_bytes_max: int = QUEUE_BYTES_MAX,
     ) -> None:
+        self.work = WorkBudget()  # for the searches of selectors and message groups
         self._counters = counters
         self._node_bytes_max = node_bytes_max
         self._queue_bytes_max = queue_bytes_max

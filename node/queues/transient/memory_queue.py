@@ -250,6 +250,7 @@ class InMemoryQueue:
         targeted = TargetedConsumers(
             self._ready,
             self._load,
+            self._host.budget.work,
             has_groups=self.config.message_groups,
             is_single_active=self.config.single_active_consumer,
         )
@@ -426,7 +427,6 @@ class InMemoryQueue:
             self._drop(head, reason)
 
     def _deliver_targeted(self, targeted: TargetedConsumers, now: float) -> None:
-        targeted.begin()
         while len(self._dead_letters) < DEAD_LETTERS_MAX and (found := targeted.next()):
             receiver, message, record = found
             data = message.content()
@@ -438,7 +438,7 @@ class InMemoryQueue:
                 targeted.delivered(receiver, message, record)
                 receiver.deliver(self._lease(message, data, is_auto_ack=receiver.is_auto_ack))
         if targeted.is_out_of_time:
-            self._resume_after(0)
+            self._host.budget.work.defer(self._resume)
 
     def _take_head(self, now: float) -> SourcedMessage | None:
         """Returns None if the queue is empty, or if `_resume` will be called."""

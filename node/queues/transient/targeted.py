@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush, heapreplace
 
 from node.consume.push.source import ConsumerOptions, PushReceiver
+from node.consume.queue.scheduling.budget import BYTES_PER_US, WorkBudget
 from node.consume.queue.targeting.groups import GROUPS_MAX
 from node.consume.selectors import closes_group
 from node.filters.jms_fields import selector_lookup
@@ -16,7 +17,7 @@ from node.queues.transient.backlog import HeldMessage, ReadyEntry, ReadyMessages
 from node.queues.transient.spill import SpillPage
 from quorumq.v1.records_pb2 import Record
 
-_SLICE_US, _PARSE_US = 5_000, 3
+_PARSE_US = 3
 _STALE_MAX = 1_000
 
 
@@ -53,6 +54,7 @@ class TargetedConsumers:
         self,
         ready: ReadyMessages,
         load: Callable[[SpillPage], None],
+        work: WorkBudget,
         *,
         has_groups: bool,
         is_single_active: bool,
@@ -66,7 +68,7 @@ class TargetedConsumers:
         self._leaving: _Consumer | None = None  # It had taken over, and still holds messages.
         self._groups: OrderedDict[bytes, _Group] = OrderedDict()  # least recent first
         self._held: dict[HeldMessage, tuple[_Consumer, bytes | None]] = {}
-        self._left_us = 0
+        self._work = work
         ready.on_push = self._pushed
 
     def add(self, receiver: PushReceiver, options: ConsumerOptions) -> None:
@@ -94,15 +96,14 @@ class TargetedConsumers:
         for consumer in self._turns:
             consumer.entries = None
 
-    def begin(self) -> None:
-        self._left_us = _SLICE_US
-
     @property
     def is_out_of_time(self) -> bool:
-        return self._left_us <= 0
+        return self._work.is_exhausted
 
     def next(self) -> tuple[PushReceiver, HeldMessage, Record] | None:
         """Returns the next message for a consumer that has room. It stays among the ready ones."""
+        if self.is_out_of_time:
+            return None
         active = self._active()
         for consumer in self._turns:
             if not consumer.is_awake or active not in (None, consumer):
@@ -187,10 +188,11 @@ class TargetedConsumers:
         if (entries := consumer.entries) is None:
             entries = consumer.entries = self._ready.entries()
             consumer.runs = {one for _, one in entries if isinstance(one, SpilledRun)}
-            self._left_us -= len(entries) // 16
+            self._work.spend(len(entries) // 16)
         while entries and not self.is_out_of_time:
             place, entry = entries[0]
-            page, self._left_us = entry.page, self._left_us - 1
+            page = entry.page
+            self._work.spend(1)
             if isinstance(entry, SpilledRun) and place < entry.place:
                 heapreplace(entries, (entry.place, entry))
             elif not entry.has(place) or (page is not None and page.is_lost):
@@ -202,20 +204,25 @@ class TargetedConsumers:
                 self._load(page)
                 return None
             elif isinstance(entry, HeldMessage):
-                if self._accepts(consumer, record := Record.FromString(data), entry.deliveries):
+                if self._accepts(consumer, record := self._parsed(data), entry.deliveries):
                     return entry, record
                 heappop(entries)
-            elif self._accepts(consumer, record := Record.FromString(data), 0):
+            elif self._accepts(consumer, record := self._parsed(data), 0):
                 return self._ready.split(entry, place), record
             else:
                 heapreplace(entries, (place + 1, entry))
         return None
 
+    def _parsed(self, data: bytes) -> Record:
+        self._work.spend(_PARSE_US + len(data) // BYTES_PER_US)
+        return Record.FromString(data)
+
     def _accepts(self, consumer: _Consumer, record: Record, deliveries: int) -> bool:
-        selector = consumer.selector
-        self._left_us -= _PARSE_US + (0 if selector is None else selector.cost_us)
-        if selector is not None and not selector.matches(selector_lookup(record, deliveries + 1)):
-            return False
+        if (selector := consumer.selector) is not None:
+            is_selected = selector.selects(values := selector_lookup(record, deliveries + 1))
+            self._work.spend(values.spent_us)
+            if not is_selected:
+                return False
         group = self._groups.get(record.key) if record.HasField("key") else None
         if group is None or group.owner is consumer:
             return True

@@ -10,16 +10,17 @@ from node.consume.queue.scheduling.budget import ROW_US
 from node.consume.queue.targeting.available import AvailableRows
 from node.consume.queue.targeting.lane import Head, Lane
 from node.filters.jms_fields import selector_lookup
-from node.filters.selector import Lookup, compile_selector
+from node.filters.selector import Selector, Values, compile_selector, compiling_us
 from node.partition.offset_bits import lowest, offsets_of
 from node.partition.queue_rows import Waiting, below
+from quorumq.v1.records_pb2 import Record
 
 _LOOK_AHEAD_RECORDS = 2_048
 _BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembering them.
-_RECORD_US = 3  # to decode a record and prepare its lookup
+_RECORD_US = 3  # to decode a record
 _STEP_US = 1_000  # of evaluations, between two checks of the time
 
-NewRecord = tuple[int, int, Lookup]  # row, and the record's bit in it
+NewRecord = tuple[int, int, Values]  # row, and the record's bit in it
 
 
 def records_from(
@@ -38,11 +39,11 @@ def records_from(
                     return None
                 stored = reader.find(at)
                 record = reader.records(stored)[at - stored.base_offset]
-                lookup = selector_lookup(record, row.history.delivery_count + 1)
-                found.append((row_id, 1 << at - row.base_offset, lookup))
+                values = selector_lookup(record, row.history.delivery_count + 1)
+                reader.budget.spend(_RECORD_US + values.take_spent_us())
+                found.append((row_id, 1 << at - row.base_offset, values))
         reader.budget.spend(len(row_ids))
         offset = end
-    reader.budget.spend(_RECORD_US * len(found))
     return found
 
 
@@ -60,7 +61,8 @@ class SelectorScan:
         self.consumers: dict[AttachedConsumer, None] = {}
         self.callers = 0
         self.used_at = 0.0
-        self._selector = compile_selector(text)
+        self._text = text
+        self._selector: Selector | None = None
         self._mask = mask
         self.restart(available)
 
@@ -106,16 +108,18 @@ class SelectorScan:
         return not self.matches.has_many_rows and self.matches.count() < _LOOK_AHEAD_RECORDS
 
     def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
-        """Evaluates `records_from` the position, unless that is more than a step. Returns the rows
-        in which it has found matches."""
-        if (cost_us := self._selector.cost_us * len(records)) > _STEP_US:
-            return []
-        reader.budget.spend(cost_us)
-        self.position, matches, found = self._available.end, self._selector.matches, []
-        for row_id, bit, lookup in records:
-            if matches(lookup):
+        """Evaluates `records_from` the position for one step, and leaves the others unexamined.
+        Returns the rows in which it has found matches."""
+        selects, found, spent_us = self._compiled(reader).selects, [], 0
+        self.position = self._available.end
+        for row_id, bit, values in records:
+            if spent_us >= _STEP_US:
+                self.unexamined.add(row_id, bit)
+            elif selects(values):
                 self.matches.add(row_id, bit)
                 found.append(row_id)
+            spent_us += values.take_spent_us()
+        reader.budget.spend(spent_us)
         return found
 
     def step(self, reader: BatchReader) -> Iterator[int]:
@@ -130,18 +134,16 @@ class SelectorScan:
             self.position = end
             budget.spend(ROW_US)
             return
-        row_id, selector, until_us = head[2], self._selector, budget.spent_us + _STEP_US
-        row, cost_us = available.rows[row_id], _RECORD_US + selector.cost_us
-        deliveries = row.history.delivery_count + 1
+        row_id, selects = head[2], self._compiled(reader).selects
+        row, until_us = available.rows[row_id], budget.spent_us + _STEP_US
         examined = found = 0
-        offered = lowest(self.unexamined.visible(row_id), max(1, _STEP_US // cost_us))
-        for stored, bits in reader.split(row.base_offset, offered):
-            records, shift = reader.records(stored), row.base_offset - stored.base_offset
-            for place in offsets_of(shift, bits):
-                if selector.matches(selector_lookup(records[place], deliveries)):
-                    found |= 1 << place - shift
-            examined |= bits
-            budget.spend(cost_us * bits.bit_count())
+        offered = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
+        for place, record in _records_of(row, offered, reader):
+            values = selector_lookup(record, row.history.delivery_count + 1)
+            if selects(values):
+                found |= 1 << place
+            examined |= 1 << place
+            budget.spend(_RECORD_US + values.spent_us)
             if budget.spent_us >= until_us:
                 break
         self.evaluations += examined.bit_count()
@@ -149,3 +151,18 @@ class SelectorScan:
         if found:
             self.matches.add(row_id, found)
             yield row_id
+
+    def _compiled(self, reader: BatchReader) -> Selector:
+        """Compiles within the budget, because all consumers reach a new leader at once."""
+        if self._selector is None:
+            self._selector = compile_selector(self._text)
+            reader.budget.spend(compiling_us(self._text))
+        return self._selector
+
+
+def _records_of(row: Waiting, bits: int, reader: BatchReader) -> Iterator[tuple[int, Record]]:
+    """Yields records with their places in the row."""
+    for stored, share in reader.split(row.base_offset, bits):
+        records, shift = reader.records(stored), row.base_offset - stored.base_offset
+        for place in offsets_of(0, share):
+            yield place, records[place + shift]

@@ -11,7 +11,7 @@ from typing import Any
 from node.api.consuming import Disposition, SourcedMessage
 from node.api.destinations import ExclusiveQueue, NamedQueue
 from node.api.topology import BYTES_LIMIT
-from node.filters.jms_fields import selector_lookup
+from node.filters.paced_selector import PacedSelector
 from node.filters.selector import Selector
 from node.protocols.activemq.destinations.feeds import Feed
 from node.protocols.activemq.destinations.parts import ClientParts
@@ -87,9 +87,10 @@ async def replicated_messages(
 async def temporary_messages(
     queue: ExclusiveQueue, selector: Selector | None
 ) -> AsyncIterator[SourcedMessage]:
+    paced = None if selector is None else PacedSelector(selector.text)
     async for sourced in queue.browse():
         record, count, _ = sourced
-        if selector is None or selector.matches(selector_lookup(record, count)):
+        if paced is None or await paced.matches(record, count):
             yield sourced
 
 

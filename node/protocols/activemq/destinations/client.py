@@ -14,7 +14,7 @@ from node.api.destination_directory import Subscriber, subscriber_of
 from node.api.named_queues import QueueLocked
 from node.api.transaction_buffer import TransactionBudget
 from node.auth.permissions import Action
-from node.filters.selector import Selector, SelectorError, compile_selector
+from node.filters.selector import Selector, SelectorError, admit_selector
 from node.protocols.activemq.destinations import committing, management
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
@@ -322,7 +322,7 @@ async def _flushed(
 
 def _compiled(text: str) -> Selector | None:
     try:
-        return compile_selector(text) if text.strip() else None
+        return admit_selector(text) if text.strip() else None
     except SelectorError as error:
         raise DestinationError(Problem.INVALID_SELECTOR, str(error)) from None
 

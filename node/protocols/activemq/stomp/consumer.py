@@ -6,7 +6,7 @@ import asyncio
 from typing import Protocol
 
 from node.api.connections import ClientActivity, client_text
-from node.filters.selector import SelectorError, compile_selector
+from node.filters.selector import SelectorError, admit_selector
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import Message
@@ -74,7 +74,7 @@ def _selector(text: str) -> str:
     if not text.strip():
         return ""
     try:
-        compile_selector(_CONVERTING + text)
+        admit_selector(_CONVERTING + text)
     except SelectorError as error:
         position, problem = max(error.position - len(_CONVERTING), 1), str(error).partition(": ")[2]
         raise StompError(f"the selector is invalid at character {position}: {problem}") from None

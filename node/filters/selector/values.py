@@ -1,0 +1,47 @@
+"""Holds what selectors have read from one record, and counts their work on it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+Lookup = Callable[[str], object]
+
+# A text is decoded, compared, copied or searched at about these rates in the worst case.
+DECODED_PER_US, COMPARED_PER_US, SEARCH_STEPS_PER_US = 100, 500, 200
+_SIZED = (str, bytes)
+
+
+class Values(dict[str, object]):
+    """Reads each identifier once. Several selectors may share it.
+
+    Each operation adds its cost to `spent_us` as it runs. The work is counted instead of timed, so
+    that simulations stay deterministic.
+    """
+
+    __slots__ = ("_lookup", "_originals", "spent_us")
+
+    def __init__(self, lookup: Lookup, spent_us: int = 0) -> None:
+        """`lookup` returns None for a missing value."""
+        self._lookup, self.spent_us = lookup, spent_us
+        self._originals: dict[int | str, str] | None = None
+
+    def __call__(self, name: str) -> object:
+        return self[name]
+
+    def __missing__(self, name: str) -> object:
+        value = self[name] = self._lookup(name)
+        self.spent_us += 1 + len(value) // DECODED_PER_US if isinstance(value, _SIZED) else 1
+        return value
+
+    def original(self, text: str) -> str:
+        """Returns the same object for all equal values, so that each is compared only once."""
+        if (originals := self._originals) is None:
+            originals = self._originals = {}
+        if id(text) not in originals:
+            originals[id(text)] = originals.setdefault(text, text)
+        return originals[id(text)]
+
+    def take_spent_us(self) -> int:
+        """Returns the work since the last call."""
+        spent_us, self.spent_us = self.spent_us, 0
+        return spent_us

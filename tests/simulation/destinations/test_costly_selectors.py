@@ -1,0 +1,51 @@
+"""Checks that costly evaluations of a selector never share an iteration of the event loop."""
+
+import asyncio
+
+import pytest
+
+from node.filters.selector import Selector
+from tests.simulation.stomp.harness import simulate
+
+SELECTOR = " OR ".join(["a LIKE '%ab%'"] * 150 + ["wanted IS NOT NULL"])
+MESSAGES = 8
+
+
+@pytest.mark.parametrize(
+    ("destination", "options"),
+    [
+        ("/queue/q", {}),
+        ("/queue/q", {"browser": "true"}),
+        ("/topic/t", {}),
+        ("/temp-queue/q", {}),
+        ("/temp-queue/q", {"browser": "true"}),
+        ("/temp-topic/t", {}),
+    ],
+)
+def test_the_loop_runs_between_costly_evaluations(destination, options, monkeypatch):
+    selects, counts, pending = Selector.selects, [], []
+
+    def counted(self, values):
+        if values["a"] is not None:
+            if not pending:
+                # A budget may be refilled in the iteration in which it has just been used.
+                asyncio.get_running_loop().call_soon(pending.clear)
+            pending.append(self)
+            counts.append(len(pending))
+        return selects(self, values)
+
+    async def scenario(cluster):
+        client = await cluster.connect(client_id="c")
+        if "topic" in destination:
+            await client.subscribe(destination, selector=SELECTOR, **options)
+        for _ in range(MESSAGES):
+            client.send("SEND", b"other", destination=destination, a="a" * 16_000)
+        await client.publish(destination, b"this", wanted=1)
+        if "topic" not in destination:
+            await client.subscribe(destination, selector=SELECTOR, **options)
+        assert await client.bodies(1) == [b"this"]
+
+    monkeypatch.setattr(Selector, "selects", counted)
+    simulate(scenario)
+    assert len(counts) >= MESSAGES
+    assert max(counts) <= 2
