@@ -9,9 +9,9 @@ from node.api.exchange_publishing import RoutedMessage
 from node.auth.permissions import ANONYMOUS, Principal
 from node.auth.shares import UserShares
 
-TRANSACTION_BYTES_MAX = 32 << 20
-SERVER_TRANSACTION_BYTES_MAX = 64 << 20  # for one user
-# Each message counts this much more for the objects that track it.
+TRANSACTION_BYTES_MAX, TRANSACTION_MESSAGES_MAX = 32 << 20, 100_000
+SERVER_TRANSACTION_BYTES_MAX = 128 << 20  # for one user
+# There, each message counts this much more for the objects that track it.
 OVERHEAD_BYTES = 512
 
 
@@ -44,11 +44,13 @@ class TransactionBuffer:
 
     def add(self, messages: Sequence[RoutedMessage], other_bytes: int) -> None:
         """Also charges `other_bytes`, which the adapter holds itself. Raises BufferFull."""
-        size = other_bytes
+        size, count = other_bytes, len(self.messages) + len(messages)
         for message in messages:
             size += len(message.data) + OVERHEAD_BYTES
-        if self._held_bytes + size > TRANSACTION_BYTES_MAX:
+        data_bytes = self._held_bytes + size - count * OVERHEAD_BYTES
+        if data_bytes > TRANSACTION_BYTES_MAX or count > TRANSACTION_MESSAGES_MAX:
             text = f"a transaction is limited to {TRANSACTION_BYTES_MAX} bytes"
+            text += f" and {TRANSACTION_MESSAGES_MAX} messages"
             raise BufferFull(text, is_shared=False)
         if not self._budget.shares.fits(self._budget.user, size):
             text = f"a node's open transactions are limited to {SERVER_TRANSACTION_BYTES_MAX} bytes"
