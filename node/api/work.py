@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from node.consume.queue.scheduling.budget import WorkBudget
+from node.records.steps import completed
 from node.routing.paced_work import NotQuick, PacedWork, Steps
 
-__all__ = ["InputTurns", "NotQuick", "PacedWork", "Steps"]
+__all__ = ["InputTurns", "NotQuick", "PacedWork", "Steps", "completed"]
 
 # Charging schedules a callback, so cheap turns are added up first.
 _CHARGED_S_MIN = 0.002

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from collections.abc import Iterator
 
+from node.api.work import PacedWork, Steps
 from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
 
 # Deliveries stop when a turn has produced this much, or when the socket takes no more.
@@ -28,7 +31,10 @@ class Output:
         self._budget = budget
         self._frames: list[bytes] = []
         self._size = self._held_bytes = 0
-        self._is_paused = self._has_ended = False
+        # These follow frames that are still being encoded, which come first. Each has its size.
+        self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
+        self._later_bytes = 0
+        self._is_paused = self._has_ended = self._is_closing = False
         self._delivers = True
 
     @property
@@ -38,8 +44,12 @@ class Output:
 
     def send(self, frames: bytes) -> None:
         """Collects frames. All those of one turn of the event loop leave in one write."""
-        if self._has_ended:
-            return
+        if self._later:
+            self._postpone(frames, len(frames))
+        elif not self._has_ended:
+            self._collect(frames)
+
+    def _collect(self, frames: bytes) -> None:
         if not self._frames:
             asyncio.get_running_loop().call_soon(self.flush)
         self._frames.append(frames)
@@ -48,6 +58,47 @@ class Output:
             self.has_room = False
             if self._size >= LARGE_OUTPUT_BYTES:
                 self._hold_unsent()
+
+    def send_steps(self, steps: Steps[bytes], size: int, work: PacedWork) -> None:
+        """Sends the result of an encoding of about `size` bytes, which yields only if it is costly.
+        Deliveries and later frames wait for it."""
+        if self._has_ended:
+            return
+        if self._later:
+            self._postpone(steps, size)
+            return
+        try:
+            cost_us = next(steps)
+        except StopIteration as end:
+            self.send(end.value)
+            return
+        self._later.append((steps, size))
+        self._later_bytes = size
+        work.start(self._encode_later(cost_us))
+        if self._later:
+            self.has_room = False
+            self._hold_unsent()
+
+    def _postpone(self, frames: Steps[bytes] | bytes, size: int) -> None:
+        self._later.append((frames, size))
+        self._later_bytes += size
+        self._hold_unsent()
+
+    def _encode_later(self, cost_us: int) -> Iterator[int]:
+        yield cost_us
+        while self._later:
+            frames, size = self._later[0]
+            if not isinstance(frames, bytes):
+                try:
+                    yield next(frames)
+                    continue
+                except StopIteration as end:
+                    frames = end.value
+            self._later.popleft()
+            self._later_bytes -= size
+            self._collect(frames)
+        if self._is_closing:
+            self.close()
 
     def write(self, parts: list[Buffer]) -> None:
         """Writes at once, after the collected frames, and without copying the parts."""
@@ -72,7 +123,7 @@ class Output:
             self._transport.write(b"".join(frames))
         if self._is_paused or self._held_bytes:
             self._hold_unsent()
-        if self._delivers and not (self.has_room or self._is_paused):
+        if self._delivers and not (self.has_room or self._is_paused or self._later):
             self.has_room = True
             self._connection.resume_output()
 
@@ -91,17 +142,21 @@ class Output:
         """Closes the socket once the client has been sent everything."""
         self.stop_deliveries()
         self.flush()
-        self._transport.close()
+        self._is_closing = bool(self._later)
+        if not self._is_closing:
+            self._transport.close()
 
     def end(self) -> None:
         """Discards what has not been written, and all later output."""
         self.stop_deliveries()
         self._has_ended = True
-        self._frames, self._size = [], 0
+        self._frames, self._size, self._later_bytes = [], 0, 0
+        self._later.clear()
         self._hold(0)
 
     def _hold_unsent(self) -> None:
-        self._hold(self._size + (self._transport.get_write_buffer_size() if self._is_paused else 0))
+        unread = self._transport.get_write_buffer_size() if self._is_paused else 0
+        self._hold(self._size + self._later_bytes + unread)
 
     def _hold(self, size: int) -> None:
         self._held_bytes = size

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import json
 from contextlib import suppress
@@ -36,6 +37,8 @@ _TEXT_TYPES = ("text/", "application/json", "application/xml")
 _TEMPORARY_PREFIX = "temp-queue://"
 _ID_BYTES_MAX = 200
 _CACHED_BYTES_MAX = 256
+_DETAILS_BYTES_MAX = 512 << 10
+_CHECKED_BYTES = 256 << 10
 
 
 class _Details(NamedTuple):
@@ -187,8 +190,13 @@ def _foreign_body_type(record: Record, properties: dict[str, PropertyValue]) -> 
     content_type = properties.get("content-type")
     is_text = isinstance(content_type, str) and content_type.startswith(_TEXT_TYPES)
     if is_text or record.protocol_data.startswith(WireProtocol.SQS.value):
+        # One wide character would make a whole decoded text four times as large.
+        body, decoder = record.value, codecs.getincrementaldecoder("utf-8")()
         with suppress(UnicodeDecodeError):
-            record.value.decode()
+            for start in range(0, len(body), _CHECKED_BYTES):
+                decoder.decode(
+                    body[start : start + _CHECKED_BYTES], start + _CHECKED_BYTES >= len(body)
+                )
             return BodyType.TEXT
     return BodyType.BYTES
 
@@ -198,9 +206,9 @@ def _parsed_details(data: bytes) -> _Details:
     body_type = _BODY_TYPES.get(data[0]) if data else None
     end = 5 + int.from_bytes(data[1:5])
     with suppress(ValueError, RecursionError):
-        match json.loads(data[5:end] or b"0"):
+        match json.loads(data[5:end] if 5 < end <= _DETAILS_BYTES_MAX else b"0"):
             case [str() | None as user_id, str(original), int(expires_at_ms), list(names)]:
-                nested = tuple(name for name in names if isinstance(name, str))
+                nested = tuple({name: None for name in names if isinstance(name, str)})
                 expires_at_ms = max(0, min(expires_at_ms, 2**63 - 1))
                 return _Details(body_type, user_id, original, expires_at_ms, nested, data[end:])
     return _Details(body_type)

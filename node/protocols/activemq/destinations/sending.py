@@ -24,6 +24,8 @@ SendListener = Callable[[DestinationError | None], None]
 # What a turn of the event loop has collected is submitted at its end, or at these sizes.
 _COLLECTED_MAX = 1_000
 _COLLECTED_BYTES_MAX = 256 << 10
+# These bound the copies of one turn. Each copy and each property is as costly as this many bytes.
+_COPIED_BYTES_MAX, _COPY_BYTES, _PROPERTY_BYTES = 4 << 20, 16 << 10, 1 << 10
 
 
 class _AllCopies:
@@ -118,11 +120,17 @@ class Sender:
         done: SendListener,
         within: Transaction | None,
         is_repeatable: bool,
+        places: range | None = None,
     ) -> Awaitable[None] | None:
+        """With `places`, it accepts only those copies."""
+        if places is None:
+            if len(copies) > 1 and (at_once := _copies_per_turn(message)) < len(copies):
+                return self._accept_in_turns(message, copies, done, within, is_repeatable, at_once)
+            places = range(len(copies))
         # A transaction that a client repeats has new outcomes, and must not be taken for the old.
         dedup_id = short_id(message.message_id) if is_repeatable and within is None else ""
         try:
-            routed, schedules = _encoded(message, copies, dedup_id)
+            routed, schedules = _encoded(message, copies, places, dedup_id)
             if within is not None:
                 within.add(routed, schedules)
         except DestinationError as error:
@@ -131,12 +139,33 @@ class Sender:
         if within is not None or not copies:
             done(None)
             return None
-        self._activity.published += 1
-        if len(copies) > 1:
-            done = _AllCopies(len(copies), done)
+        self._activity.published += not places.start
+        if len(places) > 1:
+            done = _AllCopies(len(places), done)
         for one in routed:
             self._collect(one, done)
         return self._schedule_all(schedules, done) if schedules else None
+
+    async def _accept_in_turns(
+        self,
+        message: Message,
+        copies: tuple[Copy, ...],
+        done: SendListener,
+        within: Transaction | None,
+        is_repeatable: bool,
+        at_once: int,
+    ) -> None:
+        """Encodes further copies only when the earlier ones are stored, which bounds the memory."""
+        starts = range(0, len(copies), at_once)
+        done = _AllCopies(len(starts), done)
+        for start in starts:
+            await asyncio.sleep(0)
+            if start and (earlier := self.progress.so_far()) is not None:
+                await earlier
+            places = range(start, min(start + at_once, len(copies)))
+            waiting = self._accept(message, copies, done, within, is_repeatable, places)
+            if waiting is not None:
+                await waiting
 
     async def _schedule_all(
         self, requests: list[CreateScheduleRequest], done: SendListener
@@ -174,11 +203,23 @@ class Sender:
         self.progress.end(number)
 
 
+def _copies_per_turn(message: Message) -> int:
+    values = (
+        *message.properties.items(),
+        (message.correlation_id, message.type),
+        (message.group_id, message.user_id),
+    )
+    size = sum(len(one) for pair in values for one in pair if isinstance(one, str | bytes))
+    size += len(message.body or b"") + _COPY_BYTES + _PROPERTY_BYTES * len(message.properties)
+    return max(1, _COPIED_BYTES_MAX // size)
+
+
 def _encoded(
-    message: Message, copies: tuple[Copy, ...], dedup_id: str
+    message: Message, copies: tuple[Copy, ...], places: range, dedup_id: str
 ) -> tuple[list[RoutedMessage], list[CreateScheduleRequest]]:
     routed, schedules, is_later = [], [], is_scheduled(message)
-    for place, copy in enumerate(copies):
+    for place in places:
+        copy = copies[place]
         record = scheduled_copy(message, copy, place) if is_later else record_of(message, copy[0])
         if isinstance(record, CreateScheduleRequest):
             schedules.append(record)

@@ -8,7 +8,7 @@ from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import write_nested
-from node.protocols.activemq.openwire.encoding import NULL
+from node.protocols.activemq.openwire.encoding import NULL, UTF_BYTES_MAX
 from node.protocols.activemq.openwire.errors import bad_destination
 
 _WIRE_TYPES: dict[Kind, type[c.WireDestination]] = {
@@ -49,6 +49,8 @@ def destination_bytes(destination: Destination | None) -> bytes:
 
 
 def _checked_bytes(destination: Destination) -> bytes:
+    if len(destination.name) > UTF_BYTES_MAX:
+        return NULL
     destination = Destination(destination.kind, destination.name.partition("?")[0])
     try:
         is_valid = all(part.name.strip(_BLANKS) for part in destination.parts())

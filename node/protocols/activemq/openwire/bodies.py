@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import zlib
 
+from node.api.work import Steps, completed
 from node.protocols.activemq.destinations.message import BodyType, Message
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.encoding import INT
 from node.protocols.activemq.openwire.errors import bad_message
-from node.protocols.activemq.openwire.java_text import from_utf8, to_utf8
+from node.protocols.activemq.openwire.java_text import PIECE_BYTES, converted, from_utf8, to_utf8
 
 INFLATED_BYTES_MAX = 16 << 20
 BODY_TYPES = {
@@ -25,59 +26,93 @@ BODY_TYPES = {
 # This is the `extra` of a message whose opaque body is compressed. It is stored.
 _COMPRESSED = b"z"
 _TEXT, _BYTES = BodyType.TEXT, BodyType.BYTES
+_QUICK_BYTES = 1_024
+_INFLATED_PIECE_BYTES, _INFLATING_US = 64 << 10, 250
+
+
+def is_quick(message: Message, content: bytes, is_compressed: bool) -> bool:
+    """Returns whether `set_body` is cheap, whatever the content holds."""
+    if message.body_type is _TEXT:
+        return not is_compressed and (len(content) <= _QUICK_BYTES or content[4:].isascii())
+    return not is_compressed or message.body_type is not _BYTES
 
 
 def set_body(message: Message, content: bytes, is_compressed: bool) -> None:
     """Raises JmsError."""
-    if message.body_type is _TEXT:
-        message.body = _text_of(_inflate(content) if is_compressed else content)
-    elif not is_compressed:
-        message.body = content
-    elif message.body_type is _BYTES:
-        message.body = content and _inflate_bytes(content)
+    if message.body_type is _TEXT and not is_compressed:
+        message.body = _standard(content[4:]) if _has_text(content) else None
+    elif is_compressed and message.body_type in (_TEXT, _BYTES):
+        completed(body_steps(message, content, is_compressed))
     else:
-        message.body, message.extra = content, _COMPRESSED
+        message.body, message.extra = content, _COMPRESSED if is_compressed else b""
 
 
-def content_of(message: Message) -> tuple[bytes | None, bool]:
-    """Returns the content, and whether it is compressed."""
+def body_steps(message: Message, content: bytes, is_compressed: bool) -> Steps[None]:
+    """Does the same for content that is not quick."""
+    if message.body_type is _BYTES:
+        message.body = content and (yield from _inflated_bytes(content))
+        return
+    if is_compressed:
+        content = b"".join((yield from _inflated(content)))
+    if len(content) <= _QUICK_BYTES or not _has_text(content):
+        set_body(message, content, False)
+    else:
+        message.body = b"".join((yield from converted(content, _standard, 4)))
+
+
+def content_of(message: Message) -> Steps[list[bytes] | None]:
+    """Returns the content in pieces. It yields only for a costly text."""
     body = message.body
-    if body is None or message.body_type is _BYTES:
-        return body, False
-    if message.body_type is _TEXT:
-        text = from_utf8(body)
-        return INT.pack(len(text)) + text, False
-    return body, message.extra == _COMPRESSED
+    if body is None or message.body_type is not _TEXT:
+        return None if body is None else [body]
+    if len(body) <= _QUICK_BYTES or (body.isascii() and 0 not in body):
+        pieces = [from_utf8(body) if len(body) <= _QUICK_BYTES else body]
+    else:
+        pieces = yield from converted(body, from_utf8)
+    return [INT.pack(sum(map(len, pieces))), *pieces]
 
 
-def _text_of(content: bytes) -> bytes | None:
-    size, text = int.from_bytes(content[:4], signed=True), content[4:]
-    if size < 0:
-        return None
-    if size != len(text):
-        raise bad_message(f"a text of {size} bytes is announced, but {len(text)} follow")
+def is_compressed_body(message: Message) -> bool:
+    is_opaque = message.body_type is not _TEXT and message.body_type is not _BYTES
+    return is_opaque and message.body is not None and message.extra == _COMPRESSED
+
+
+def _has_text(content: bytes) -> bool:
+    size, following = int.from_bytes(content[:4], signed=True), max(len(content) - 4, 0)
+    if size >= 0 and size != following:
+        raise bad_message(f"a text of {size} bytes is announced, but {following} follow")
+    return size >= 0
+
+
+def _standard(text: bytes) -> bytes:
     try:
         return to_utf8(text)
     except ValueError:
         raise bad_message("the text is not in Java's UTF-8") from None
 
 
-def _inflate_bytes(content: bytes) -> bytes:
+def _inflated_bytes(content: bytes) -> Steps[bytes]:
     """The size comes first. The client may have compressed the unused end of its buffer too."""
-    size, inflated = int.from_bytes(content[:4]), _inflate(content[4:])
+    size, inflated = int.from_bytes(content[:4]), b"".join((yield from _inflated(content, 4)))
     if size > len(inflated):
         raise bad_message(f"a body of {size} bytes is announced, but it has {len(inflated)}")
     return inflated[:size]
 
 
-def _inflate(data: bytes) -> bytes:
-    inflater = zlib.decompressobj()
-    try:
-        inflated = inflater.decompress(data, INFLATED_BYTES_MAX + 1)
-    except zlib.error:
-        raise bad_message("the compressed body is damaged") from None
-    if len(inflated) > INFLATED_BYTES_MAX:
-        raise bad_message(f"the body inflates to more than {INFLATED_BYTES_MAX} bytes")
-    if not inflater.eof:
-        raise bad_message("the compressed body is incomplete")
-    return inflated
+def _inflated(data: bytes, start: int = 0) -> Steps[list[bytes]]:
+    """Bounds both the input and the output of a step, since neither limits the other."""
+    inflater, pieces, size = zlib.decompressobj(), [], 0
+    while True:
+        if not (compressed := inflater.unconsumed_tail):
+            compressed, start = data[start : start + PIECE_BYTES], start + PIECE_BYTES
+        try:
+            pieces.append(piece := inflater.decompress(compressed, _INFLATED_PIECE_BYTES))
+        except zlib.error:
+            raise bad_message("the compressed body is damaged") from None
+        if (size := size + len(piece)) > INFLATED_BYTES_MAX:
+            raise bad_message(f"the body inflates to more than {INFLATED_BYTES_MAX} bytes")
+        if inflater.eof:
+            return pieces
+        if not (compressed or piece):
+            raise bad_message("the compressed body is incomplete")
+        yield _INFLATING_US

@@ -19,6 +19,7 @@ from node.protocols.activemq.openwire.encoding import (
     LONG,
     NULL,
     SHORT,
+    STRUCTURES_MAX,
     WireReader,
     write_byte_array,
     write_text,
@@ -77,6 +78,9 @@ def _read_structure(reader: WireReader, expected: tuple[type, ...], depth: int) 
         raise MalformedFrame(f"{kind.__name__} stands in the place of {expected[0].__name__}")
     if depth > STRUCTURE_DEPTH_MAX:
         raise MalformedFrame(f"structures are nested more than {STRUCTURE_DEPTH_MAX} deep")
+    reader.structures_left -= 1
+    if reader.structures_left < 0:
+        raise MalformedFrame(f"a frame has more than {STRUCTURES_MAX} structures")
     return kind(**{name: codec.read(reader, depth + 1) for name, codec in _layout(number)})
 
 

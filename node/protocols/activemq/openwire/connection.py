@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from cluster.tasks import TaskGroup
@@ -35,6 +36,7 @@ from node.protocols.activemq.openwire.errors import (
     whole_text,
 )
 from node.protocols.activemq.openwire.frame_input import MESSAGE_TYPES, FrameInput
+from node.protocols.activemq.openwire.inflations import Inflations
 from node.protocols.activemq.openwire.link import Asked, Peer
 from node.protocols.activemq.openwire.message_codec import COMMAND_HEAD
 from node.protocols.activemq.openwire.negotiation import WireFormat, negotiate
@@ -65,10 +67,13 @@ _ACK = c.MessageAck.TYPE
 class OpenWireConnection(ClientConnection):
     """Implements `Link`."""
 
-    def __init__(self, server: ProtocolServer, destinations: Destinations) -> None:
+    def __init__(
+        self, server: ProtocolServer, destinations: Destinations, inflations: Inflations
+    ) -> None:
         self._input = FrameInput(self._take_frame, self._refuse_large)
         super().__init__(server, self._input, "OpenWireConnect")
-        self._destinations = destinations
+        self.work = server.node.api.work
+        self._destinations, self._inflations = destinations, inflations
         self._requests = server.counted.requests
         self._format: WireFormat | None = None
         self._conversation: Conversation | None = None
@@ -231,6 +236,9 @@ class OpenWireConnection(ClientConnection):
     def _fails_over(self) -> bool:
         return self._conversation is not None and self._conversation.peer.fails_over
 
+    def inflating(self) -> AbstractAsyncContextManager[None]:
+        return self._inflations.reserved(self.account)
+
     def charge(self, work: int) -> None:
         self._input.work_left -= work
 
@@ -252,10 +260,11 @@ class OpenWireConnection(ClientConnection):
         else:
             self.answer(asked, error)
 
-    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         self.intake.pause(_ALONE)
         self._alone = self.tasks.start(self._run(asked, work), name="command")
         self._alone.add_done_callback(self._end_alone)
+        return self._alone
 
     def run_beside(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
         task = self.tasks.start(self._run(asked, work), name="command")

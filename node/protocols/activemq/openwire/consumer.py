@@ -13,10 +13,11 @@ from node.protocols.activemq.destinations.subscription import Subscription
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.advisories import TemporaryAdvisories
 from node.protocols.activemq.openwire.command_codec import encode_frame, write_nested
+from node.protocols.activemq.openwire.encoding import UTF_BYTES_MAX
 from node.protocols.activemq.openwire.errors import error_of
 from node.protocols.activemq.openwire.held_messages import HeldMessages
 from node.protocols.activemq.openwire.link import Link
-from node.protocols.activemq.openwire.message_codec import dispatch_frame, wire_identity
+from node.protocols.activemq.openwire.message_codec import dispatch_steps, wire_identity
 
 PREFETCH_MAX = 32_767
 REMEMBERED_GROUPS_MAX = 1_024
@@ -88,7 +89,7 @@ class WireConsumer:
         """Returns JMSXGroupFirstForConsumer. A negative sequence number closes the group."""
         if message.destination.is_topic or self.info.is_browser:
             return False
-        key, groups = (message.destination, message.group_id), self._groups
+        key, groups = (message.destination, (message.group_id or "")[:UTF_BYTES_MAX]), self._groups
         digest = hashlib.blake2b(repr(key).encode(), digest_size=8).digest()  # Ids may be long.
         is_known = groups.pop(digest, False)
         if message.group_sequence >= 0:
@@ -117,7 +118,8 @@ class WireConsumer:
         self.held.add(tag, message_id[1])
         link.activity.delivered += 1
         is_first = message.group_id is not None and self._begins_group(message)
-        link.output.send(dispatch_frame(self._id, message, message_id, tag, redeliveries, is_first))
+        steps = dispatch_steps(self._id, message, message_id, tag, redeliveries, is_first)
+        link.output.send_steps(steps, len(message.body or b""), link.work)
         if self._is_pulling:
             self._end_pull()
 

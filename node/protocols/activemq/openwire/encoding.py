@@ -16,16 +16,19 @@ BOOL, BYTE, SHORT, USHORT = Struct(">?"), Struct(">b"), Struct(">h"), Struct(">H
 INT, LONG = Struct(">i"), Struct(">q")
 NULL = b"\0"
 UTF_BYTES_MAX = 0xFFFF
+# These bound the work for one frame. The first counts the strings that are not standard UTF-8.
+JAVA_BYTES_MAX, STRUCTURES_MAX = 64 << 10, 1_000
 _PRESENT_TEXT, _PRESENT_BYTES = Struct(">?H"), Struct(">?i")
 
 
 class WireReader:
     """Takes values from `data`, beginning at `at`. Every method raises MalformedFrame."""
 
-    __slots__ = ("at", "data")
+    __slots__ = ("at", "data", "java_bytes_left", "structures_left")
 
     def __init__(self, data: bytes, at: int = 0) -> None:
         self.data, self.at = data, at
+        self.java_bytes_left, self.structures_left = JAVA_BYTES_MAX, STRUCTURES_MAX
 
     def take(self, size: int) -> bytes:
         start, end = self.at, self.at + size
@@ -41,8 +44,15 @@ class WireReader:
         return self.take(1) != NULL
 
     def utf(self, length: Struct = USHORT) -> str:
+        data = self.take(self.number(length))
         try:
-            return decode_java(self.take(self.number(length)))
+            return data.decode()
+        except UnicodeDecodeError:
+            self.java_bytes_left -= len(data)
+        if self.java_bytes_left < 0:
+            raise MalformedFrame(f"strings with surrogates or NUL exceed {JAVA_BYTES_MAX} bytes")
+        try:
+            return decode_java(data)
         except ValueError:
             raise MalformedFrame("a string is not in Java's UTF-8") from None
 
@@ -55,7 +65,7 @@ class WireReader:
 
 def utf_bytes(text: str) -> bytes:
     """Cuts a string that Java could not read, such as a long header from another protocol."""
-    data = encode_java(text)
+    data = encode_java(text[: UTF_BYTES_MAX + 1])
     return data if len(data) <= UTF_BYTES_MAX else encode_java(text[: UTF_BYTES_MAX // 6])
 
 

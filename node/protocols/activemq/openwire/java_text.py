@@ -7,10 +7,19 @@ each. A Java string may also hold half of such a pair, which is kept as its thre
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from typing import AnyStr
+
+from node.api.work import Steps
 
 _NUL = b"\xc0\x80"
 _SURROGATE = re.compile(rb"\xed[\xa0-\xbf]")
 _FOUR_BYTES = re.compile(rb"[\xf0-\xf4]")
+# A text may be cut before this: the start of a character that is not the second half of a pair.
+_BOUNDARY = re.compile(rb"[^\x80-\xbf\xed]|\xed[^\xb0-\xbf]")
+# Python handles each surrogate as an error, which makes such text this slow.
+SURROGATE_BYTES_PER_US, _BYTES_PER_US = 2, 50
+PIECE_BYTES = 8 << 10
 
 
 def decode_java(data: bytes) -> str:
@@ -20,6 +29,15 @@ def decode_java(data: bytes) -> str:
     except UnicodeDecodeError:
         halves = data.replace(_NUL, b"\0").decode(errors="surrogatepass")
         return halves.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "surrogatepass")
+
+
+def is_java(data: bytes) -> bool:
+    """Returns whether `decode_java` would succeed, but is fast for any text."""
+    try:
+        data.replace(_NUL, b"\0").replace(b"\xed", b"\xee").decode()
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def encode_java(text: str) -> bytes:
@@ -50,3 +68,19 @@ def from_utf8(data: bytes) -> bytes:
     except UnicodeDecodeError:
         text = data.decode(errors="replace")
     return encode_java(text)
+
+
+def converted(
+    data: bytes, convert: Callable[[bytes], AnyStr], start: int = 0
+) -> Steps[list[AnyStr]]:
+    """Applies one of this module's functions to a long text piece by piece."""
+    pieces = []
+    while start < len(data):
+        end = start + PIECE_BYTES
+        boundary = _BOUNDARY.search(data, end, end + 8)
+        end = end if boundary is None else boundary.start()
+        piece, start = data[start:end], end
+        pieces.append(convert(piece))
+        is_slow = b"\xed" in piece or _FOUR_BYTES.search(piece)
+        yield len(piece) // (SURROGATE_BYTES_PER_US if is_slow else _BYTES_PER_US)
+    return pieces

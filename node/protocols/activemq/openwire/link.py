@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.api.connections import ClientActivity
+from node.api.work import PacedWork
 from node.protocols.activemq.openwire.errors import JmsError
+from node.protocols.connection.intake import Intake
 from node.protocols.connection.output import Output
 
 # This is the id of a command that wants a response, or None for one that does not.
@@ -29,6 +33,8 @@ class Link(Protocol):
     output: Output
     activity: ClientActivity
     since_ms: int
+    work: PacedWork
+    intake: Intake
 
     @property
     def is_writable(self) -> bool: ...
@@ -45,11 +51,14 @@ class Link(Protocol):
     def hang_up(self, why: str) -> None:
         """Takes no more commands, and closes when the accepted ones have been answered."""
 
-    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
+    def run_alone(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Takes no further command until the work has ended, and then answers."""
 
     def run_beside(self, asked: Asked, work: Callable[[], Awaitable[None]]) -> None:
         """Answers when the work has ended, and takes further commands meanwhile."""
+
+    def inflating(self) -> AbstractAsyncContextManager[None]:
+        """Waits until the port has memory for an inflated body, and reserves it."""
 
     def charge(self, work: int) -> None:
         """Shortens the connection's turn by the cost of this many small frames."""

@@ -12,11 +12,12 @@ from functools import lru_cache
 from struct import Struct
 from typing import Generic, NamedTuple, TypeVar
 
+from node.api.work import Steps, completed
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.addresses import destination_bytes, destination_of
-from node.protocols.activemq.openwire.bodies import BODY_TYPES, content_of
+from node.protocols.activemq.openwire.bodies import BODY_TYPES, content_of, is_compressed_body
 from node.protocols.activemq.openwire.command_codec import (
     decode_frame,
     read_nested,
@@ -28,11 +29,10 @@ from node.protocols.activemq.openwire.encoding import (
     LONG,
     NULL,
     WireReader,
-    write_byte_array,
     write_text,
 )
 from node.protocols.activemq.openwire.errors import MalformedFrame
-from node.protocols.activemq.openwire.primitive_maps import write_map
+from node.protocols.activemq.openwire.primitive_maps import map_pieces
 
 COMMAND_HEAD = Struct(">xi?")  # the type, the command's id, and whether it wants a response
 _HEAD_AT = COMMAND_HEAD.size
@@ -185,12 +185,26 @@ def dispatch_frame(
     message_id: tuple[bytes, bytes],
     tag: int,
     redeliveries: int,
-    is_first_of_group: bool = False,
     structure: bytes = NULL,
 ) -> bytes:
+    """Encodes a small message at once."""
+    steps = dispatch_steps(consumer, message, message_id, tag, redeliveries, structure=structure)
+    return completed(steps)
+
+
+def dispatch_steps(
+    consumer: bytes,
+    message: Message,
+    message_id: tuple[bytes, bytes],
+    tag: int,
+    redeliveries: int,
+    is_first_of_group: bool = False,
+    structure: bytes = NULL,
+) -> Steps[bytes]:
     """Takes the encoded ConsumerId. The tag becomes the broker's sequence number in the id."""
     destination = destination_bytes(message.destination)
-    content, is_compressed = content_of(message)
+    content = yield from content_of(message)
+    properties = (yield from map_pieces(message.properties)) if message.properties else None
     text, identity = message_id
     count = INT.pack(redeliveries)
     original, reply_to = message.original_destination, message.reply_to
@@ -217,10 +231,10 @@ def dispatch_frame(
             NULL if reply_to is None else destination_bytes(reply_to),
             LONG.pack(message.timestamp_ms),
             NULL if message.type is None else write_text(message.type),
-            write_byte_array(content),
-            write_byte_array(write_map(message.properties)) if message.properties else NULL,
+            *_byte_array(content),
+            *_byte_array(properties),
             structure,
-            b"\0\1" if is_compressed else b"\0\0",
+            b"\0\1" if message.extra and is_compressed_body(message) else b"\0\0",
             count,
             b"\0\0\0\0\0\0\0\0\0",
             NULL if message.user_id is None else write_text(message.user_id),
@@ -230,6 +244,10 @@ def dispatch_frame(
         )
     )
     return _DISPATCH_HEAD.pack(len(rest) + 6, c.MessageDispatch.TYPE) + rest
+
+
+def _byte_array(pieces: list[bytes] | None) -> tuple[bytes, ...]:
+    return (NULL,) if pieces is None else (b"\1", INT.pack(sum(map(len, pieces))), *pieces)
 
 
 # --- acknowledgements

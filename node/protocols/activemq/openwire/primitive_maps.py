@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from struct import Struct
 from typing import Any
 
+from node.api.work import Steps, completed
 from node.filters.java_values import (
     JavaByte,
     JavaChar,
@@ -26,6 +27,12 @@ from node.protocols.activemq.openwire.encoding import (
     utf_bytes,
 )
 from node.protocols.activemq.openwire.errors import MalformedFrame
+from node.protocols.activemq.openwire.java_text import (
+    SURROGATE_BYTES_PER_US,
+    converted,
+    decode_java,
+    is_java,
+)
 
 PROPERTIES_BYTES_MAX = 1 << 20
 VALUES_MAX = 10_000  # This includes the elements of nested maps and lists.
@@ -43,6 +50,7 @@ _NUMBERS: dict[int, tuple[Struct, type]] = {
 }
 _TAGS = {kind: (bytes([tag]), layout) for tag, (layout, kind) in _NUMBERS.items()}
 _SHORT_STRING_BYTES_MAX = 8_190
+_STEP_BYTES, _STEP_US, _VALUE_US_MAX = 2_048, 500, 30_000
 
 
 class _MapReader(WireReader):
@@ -51,6 +59,7 @@ class _MapReader(WireReader):
     def __init__(self, data: bytes) -> None:
         super().__init__(data)
         self.values_left = VALUES_MAX
+        self.java_bytes_left = PROPERTIES_BYTES_MAX  # A map is read in steps instead.
 
     def count(self) -> int:
         """A null map has the count -1."""
@@ -81,11 +90,17 @@ class _MapReader(WireReader):
             raise MalformedFrame(f"maps and lists are nested more than {NESTING_MAX} deep")
         for _ in range(self.count()):
             if tag == _MAP:
-                self.utf()
+                self._skip_string(USHORT)
             if (inner := self.take(1)[0]) in (_MAP, _LIST):
                 self.skip_collection(inner, depth + 1)
+            elif inner in (_STRING, _BIG_STRING):
+                self._skip_string(USHORT if inner == _STRING else INT)
             else:
                 self.scalar(inner)
+
+    def _skip_string(self, length: Struct) -> None:
+        if not is_java(self.take(self.number(length))):
+            raise MalformedFrame("a string is not in Java's UTF-8")
 
     def expanded(self, tag: int, depth: int = 0) -> object:
         if tag not in (_MAP, _LIST):
@@ -113,27 +128,56 @@ def read_body(data: bytes, *, is_map: bool) -> object:
 
 
 def read_map(data: bytes) -> dict[str, PropertyValue]:
+    """Reads a small map at once. Raises MalformedFrame."""
+    return completed(map_steps(data))
+
+
+def map_steps(data: bytes) -> Steps[dict[str, PropertyValue]]:
     """Leaves a nested map or list encoded. Raises MalformedFrame."""
     if len(data) > PROPERTIES_BYTES_MAX:
         raise MalformedFrame(f"a map exceeds {PROPERTIES_BYTES_MAX} bytes")
-    reader = _MapReader(data)
+    reader, counted = _MapReader(data), 0
     values: dict[str, PropertyValue] = {}
     for _ in range(reader.count()):
         name, start, tag = reader.utf(), reader.at, reader.take(1)[0]
         if tag in (_MAP, _LIST):
             reader.skip_collection(tag, 1)
             values[name] = Nested(data[start : reader.at])
+        elif tag == _BIG_STRING:
+            values[name] = yield from _big_string(reader.take(reader.number(INT)))
+            counted += reader.at - start
         else:
             values[name] = reader.scalar(tag)
+        if reader.at - counted >= _STEP_BYTES:
+            yield (reader.at - counted) // SURROGATE_BYTES_PER_US
+            counted = reader.at
     return values
 
 
+def _big_string(data: bytes) -> Steps[str]:
+    try:
+        return (
+            data.decode() if data.isascii() else "".join((yield from converted(data, decode_java)))
+        )
+    except ValueError:
+        raise MalformedFrame("a string is not in Java's UTF-8") from None
+
+
 def write_map(values: Mapping[str, PropertyValue]) -> bytes:
-    parts = [INT.pack(len(values))]
+    """Writes a small map at once."""
+    return b"".join(completed(map_pieces(values)))
+
+
+def map_pieces(values: Mapping[str, PropertyValue]) -> Steps[list[bytes]]:
+    parts, spent_us = [INT.pack(len(values))], 0
     for name, value in values.items():
-        encoded = utf_bytes(name)
-        parts += USHORT.pack(len(encoded)), encoded, _value_bytes(value)
-    return b"".join(parts)
+        encoded, data = utf_bytes(name), _value_bytes(value)
+        parts += USHORT.pack(len(encoded)), encoded, data
+        spent_us += 2 + len(encoded) // 16 + len(data) // (1 if type(value) is Nested else 200)
+        if spent_us >= _STEP_US:
+            yield min(spent_us, _VALUE_US_MAX)
+            spent_us = 0
+    return parts
 
 
 def _is_collection(data: bytes) -> bool:
@@ -159,6 +203,6 @@ def _value_bytes(value: Any) -> bytes:
         if len(data) <= _SHORT_STRING_BYTES_MAX:
             return b"\x09" + USHORT.pack(len(data)) + data
         return b"\x0d" + INT.pack(len(data)) + data
-    if type(value) is Nested and _is_collection(value):
+    if type(value) is Nested and len(value) <= PROPERTIES_BYTES_MAX and _is_collection(value):
         return value
     return b"\0" if value is None else b"\x0a" + INT.pack(len(value)) + value

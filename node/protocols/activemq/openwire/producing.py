@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 
+from node.api.work import NotQuick, Steps
 from node.protocols.activemq.destinations.client import Client, SendListener
 from node.protocols.activemq.destinations.errors import DestinationError
-from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.message import BodyType, Message
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.addresses import destination_of
-from node.protocols.activemq.openwire.bodies import INFLATED_BYTES_MAX, set_body
+from node.protocols.activemq.openwire.bodies import body_steps, is_quick, set_body
 from node.protocols.activemq.openwire.command_codec import encode_frame, response_frame
 from node.protocols.activemq.openwire.errors import (
     JmsError,
@@ -29,13 +32,14 @@ from node.protocols.activemq.openwire.message_codec import (
     read_message,
     read_message_head,
 )
-from node.protocols.activemq.openwire.primitive_maps import read_map
+from node.protocols.activemq.openwire.primitive_maps import map_steps
 from node.protocols.activemq.openwire.transactions import OpenTransaction, Transactions
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
 WINDOWED_PRODUCERS_MAX = 10_000
 # In its window, the client counts this for a message in addition to the content and properties.
 _MESSAGE_OVERHEAD_BYTES = 1_024
-_PROPERTY_BYTES_PER_WORK = 16
+_SLOW_BYTES_PER_WORK = 16
 
 
 class Producing:
@@ -81,22 +85,66 @@ class Producing:
                 frame, head, at, head.destination
             )
             size = len(content or b"") + len(properties or b"")
-            self._fill(message, content, properties, is_compressed)
+            encoded = content, properties, is_compressed
+            if not self._fill_quickly(message, *encoded):
+                slowly = partial(
+                    self._send_slowly, message, encoded, head, size, asked, transaction
+                )
+                self._run_alone(slowly, len(frame))
+                return
         except JmsError as error:
             self._conclude(head, size, asked, transaction, error)
             return
+        if (waiting := self._submit(message, head, size, asked, transaction)) is not None:
+            self._run_alone(lambda: waiting, max(len(frame), len(message.body or b"")))
+
+    def _submit(
+        self,
+        message: Message,
+        head: MessageHead,
+        size: int,
+        asked: Asked,
+        transaction: OpenTransaction | None,
+        answered: asyncio.Event | None = None,
+    ) -> Awaitable[None] | None:
         done: SendListener
         if asked is not None and transaction is None:
             done = partial(self._respond, asked)
         else:
             done = partial(self._conclude, head, size, asked, transaction)
+        if answered is not None:
+            done = partial(_and_set, done, answered)
         may_be_repeated = self._fails_over and transaction is None
         may_be_repeated &= asked is not None or message.is_persistent
-        waiting = self._client.send(
+        return self._client.send(
             message, done, transaction=transaction, may_be_repeated=may_be_repeated
         )
-        if waiting is not None:
-            self._wait_for(waiting)
+
+    async def _send_slowly(
+        self,
+        message: Message,
+        encoded: tuple[bytes | None, bytes | None, bool],
+        head: MessageHead,
+        size: int,
+        asked: Asked,
+        transaction: OpenTransaction | None,
+    ) -> None:
+        """A large inflated body keeps its reservation until it is stored."""
+        is_compressed = encoded[2]
+        async with self._link.inflating() if is_compressed else nullcontext():
+            try:
+                await self._link.work.run(_filling(message, *encoded))
+            except JmsError as error:
+                self._conclude(head, size, asked, transaction, error)
+                return
+            await asyncio.sleep(0)  # Joining a large body and storing it each take a while.
+            answered = asyncio.Event()
+            waiting = self._submit(message, head, size, asked, transaction, answered)
+            if waiting is not None:
+                await waiting
+            if is_compressed and len(message.body or b"") > LARGE_BODY_BYTES:
+                await answered.wait()
+            message.body = None
 
     def refuse_large(self, beginning: bytes, size: int, asked: Asked) -> None:
         """Raises MalformedFrame."""
@@ -110,22 +158,32 @@ class Producing:
             error = other
         self._conclude(head, size, asked, transaction, error)
 
-    def _fill(
+    def _fill_quickly(
         self, message: Message, content: bytes | None, properties: bytes | None, is_compressed: bool
-    ) -> None:
-        if properties:
-            self._link.charge(len(properties) // _PROPERTY_BYTES_PER_WORK)
+    ) -> bool:
+        """Returns False if the work has to be spread over several turns. Raises JmsError."""
+        is_plain = content is None or is_quick(message, content, is_compressed)
+        if is_plain and not properties:
+            if content is not None:
+                set_body(message, content, is_compressed)
+        else:
             try:
-                message.properties = read_map(properties)
-            except MalformedFrame as failure:
-                raise bad_message(f"the properties are invalid: {failure}") from None
-        if content is not None:
-            if is_compressed:  # Deflate shrinks data by a factor of about 1,000 at most.
-                self._link.charge(min(len(content), INFLATED_BYTES_MAX // BYTES_PER_WORK))
-            set_body(message, content, is_compressed)
+                self._link.work.quickly(_filling(message, content, properties, is_compressed))
+            except NotQuick:
+                return False
+            inflated = len(message.body or b"") // BYTES_PER_WORK if is_compressed else 0
+            self._link.charge(inflated + len(properties or b"") // _SLOW_BYTES_PER_WORK)
+        if message.body_type is BodyType.TEXT and not (message.body or b"").isascii():
+            self._link.charge(len(message.body or b"") // _SLOW_BYTES_PER_WORK)
+        return True
 
-    def _wait_for(self, waiting: Awaitable[None]) -> None:
-        self._link.run_alone(None, lambda: waiting)
+    def _run_alone(self, work: Callable[[], Awaitable[None]], held_bytes: int) -> None:
+        """Counts the message as input until the work has ended."""
+        intake = self._link.intake
+        intake.hold_command(held_bytes)
+        self._link.run_alone(None, work).add_done_callback(
+            lambda _: intake.hold_command(-held_bytes)
+        )
 
     def _respond(self, asked: int, failure: DestinationError | None) -> None:
         if failure is None:
@@ -152,3 +210,23 @@ class Producing:
         if self._windowed and head.producer in self._windowed:
             freed = c.ProducerAck(head.producer, size + _MESSAGE_OVERHEAD_BYTES)
             self._link.output.send(encode_frame(freed))
+
+
+def _and_set(done: SendListener, event: asyncio.Event, failure: DestinationError | None) -> None:
+    event.set()
+    done(failure)
+
+
+def _filling(
+    message: Message, content: bytes | None, properties: bytes | None, is_compressed: bool
+) -> Steps[None]:
+    """Decodes the properties and the body. Raises JmsError."""
+    if properties:
+        try:
+            message.properties = yield from map_steps(properties)
+        except MalformedFrame as failure:
+            raise bad_message(f"the properties are invalid: {failure}") from None
+    if content is not None and is_quick(message, content, is_compressed):
+        set_body(message, content, is_compressed)
+    elif content is not None:
+        yield from body_steps(message, content, is_compressed)

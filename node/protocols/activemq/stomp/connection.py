@@ -14,6 +14,7 @@ from enum import Enum, auto
 from functools import partial
 
 from node.api.connections import ConsumerState, client_text
+from node.api.work import Steps
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp import handshake
@@ -23,7 +24,7 @@ from node.protocols.activemq.stomp.frames import (
     FatalError,
     Frame,
     Version,
-    encode_frame,
+    frame_steps,
 )
 from node.protocols.activemq.stomp.parser import BODY_BYTES_MAX, FrameParser
 from node.protocols.activemq.stomp.session import Session
@@ -92,6 +93,9 @@ class StompConnection(ClientConnection):
     def _wrap(self, frame: bytes) -> bytes:
         return frame
 
+    def _wrapped(self, steps: Steps[bytes]) -> Steps[bytes]:
+        return steps
+
     def _close_socket(self) -> None:
         self.output.close()
 
@@ -102,7 +106,9 @@ class StompConnection(ClientConnection):
         return self._frames.version
 
     def send_frame(self, command: str, headers: dict[str, str], body: bytes = b"") -> None:
-        self._write(self._wrap(encode_frame(command, headers, body, self._frames.version)))
+        steps = self._wrapped(frame_steps(command, headers, body, self._frames.version))
+        self.output.send_steps(steps, len(body), self.server.node.api.work)
+        self._show_backlog()
 
     def send_error(self, error: Failure, receipt: str | None, *, is_fatal: bool) -> None:
         code = error.problem.name if isinstance(error, DestinationError) else "PROTOCOL_ERROR"
@@ -126,6 +132,9 @@ class StompConnection(ClientConnection):
 
     def _write(self, data: bytes) -> None:
         self.output.send(data)
+        self._show_backlog()
+
+    def _show_backlog(self) -> None:
         if self.output.is_paused:  # The transport's buffer must show the whole backlog.
             self.output.flush()
 

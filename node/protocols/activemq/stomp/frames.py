@@ -6,10 +6,15 @@ import re
 from dataclasses import dataclass
 from enum import StrEnum
 
+from node.api.work import Steps
+
 HEARTBEAT = b"\n"
 # The node keeps the names of receipts, subscriptions, transactions and temporary destinations.
 NAME_LENGTH_MAX = 1_000
 _QUOTED_LENGTH_MAX = 200
+# Headers with more characters are escaped in pieces of this length, which take up to this long.
+_PIECE_LENGTH, _PIECE_US = 4_096, 400
+_HEADER_WEIGHT = 32  # A header costs as much as this many characters.
 _is_integer = re.compile(r" *[+-]?[0-9]{1,19} *").fullmatch
 
 
@@ -86,6 +91,26 @@ def encode_frame(command: str, headers: dict[str, str], body: bytes, version: Ve
             value = value.translate(_VALUE_TABLES[version])
         lines.append(f"{name}:{value}")
     return b"%b\n\n%b\0\n" % ("\n".join(lines).encode(errors="replace"), body)
+
+
+def frame_steps(
+    command: str, headers: dict[str, str], body: bytes, version: Version
+) -> Steps[bytes]:
+    """Does the same for headers of any size. It yields only if they are large."""
+    length = sum(map(len, headers)) + sum(map(len, headers.values()))
+    if length + _HEADER_WEIGHT * len(headers) <= _PIECE_LENGTH:
+        return encode_frame(command, headers, body, version)
+    pieces, length = [command.encode()], 0
+    for name, value in headers.items():
+        for separator, text, tables in ((b"\n", name, _NAME_TABLES), (b":", value, _VALUE_TABLES)):
+            pieces.append(separator)
+            for start in range(0, len(text), _PIECE_LENGTH):
+                piece = text[start : start + _PIECE_LENGTH]
+                pieces.append(piece.translate(tables[version]).encode(errors="replace"))
+                if (length := length + len(piece) + _HEADER_WEIGHT) >= _PIECE_LENGTH:
+                    length = 0
+                    yield _PIECE_US
+    return b"".join([*pieces, b"\n\n", body, b"\0\n"])
 
 
 def quoted(text: str) -> str:

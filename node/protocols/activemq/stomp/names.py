@@ -77,7 +77,7 @@ class DestinationNames:
         if "," in destination.name:
             return ",".join(
                 self._format_member(parse_destination(name, destination.kind))
-                for name in destination.name.split(",")
+                for name in destination.name.split(",", COMPOSITE_PARTS_MAX)
             )
         return self._format_member(destination)
 

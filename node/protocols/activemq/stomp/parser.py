@@ -21,8 +21,6 @@ _COMMANDS = {
 _GAP = re.compile(rb"[\r\n \t\0]*")  # Heartbeats and padding separate frames.
 _HEAD_END = re.compile(rb"\n\r?\n|\0")
 _LENGTH = re.compile(r"\s*\+?([0-9]{1,18})\s*")
-_ESCAPE_1_1, _ESCAPE_1_2 = re.compile(r"\\[nc\\]"), re.compile(r"\\[ncr\\]")
-_UNESCAPED = {"\\n": "\n", "\\c": ":", "\\r": "\r", "\\\\": "\\"}
 
 
 class FrameParser:
@@ -75,7 +73,7 @@ class FrameParser:
             return None
         elif buffer[end]:
             raise FatalError("the body is not followed by NUL after content-length bytes")
-        frame.body = bytes(buffer[:end])
+        frame.body = bytes(buffer[:end] if end < HEAD_BYTES_MAX else memoryview(buffer)[:end])
         frame.size += end + 1
         del buffer[: end + 1]
         self._scanned, self._frame, self._length = 0, None, None
@@ -125,7 +123,9 @@ class FrameParser:
             headers = {name: value.strip(" \t") for name, value in headers.items()}
         # The version is not known yet when stomp.py sends STOMP, whose headers it escapes.
         if "\\" in head and (version is not Version.V1_0 or command == "STOMP"):
-            headers = _unescape(headers, _ESCAPE_1_1 if version is Version.V1_1 else _ESCAPE_1_2)
+            escaped, headers = headers, {}
+            for name, value in escaped.items():
+                headers.setdefault(_unescaped(name, version), _unescaped(value, version))
         return Frame(command, headers)
 
     def _parse_length(self, text: str) -> int:
@@ -136,13 +136,8 @@ class FrameParser:
         return length
 
 
-def _unescape(headers: dict[str, str], escape: re.Pattern[str]) -> dict[str, str]:
+def _unescaped(text: str, version: Version) -> str:
     """Keeps an undefined escape sequence as it is, like ActiveMQ."""
-    plain: dict[str, str] = {}
-    for name, value in headers.items():
-        plain.setdefault(escape.sub(_replacement, name), escape.sub(_replacement, value))
-    return plain
-
-
-def _replacement(found: re.Match[str]) -> str:
-    return _UNESCAPED[found[0]]
+    # No head contains NUL, which can therefore stand for an escaped backslash meanwhile.
+    text = text.replace("\\\\", "\0").replace("\\n", "\n").replace("\\c", ":")
+    return (text if version is Version.V1_1 else text.replace("\\r", "\r")).replace("\0", "\\")

@@ -6,16 +6,18 @@ may hold several frames. Each frame that the node sends is one message.
 
 from __future__ import annotations
 
+import codecs
 from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
 
 from wsproto import events
 from wsproto.connection import Connection, ConnectionState, ConnectionType
-from wsproto.frame_protocol import CloseReason
+from wsproto.frame_protocol import CloseReason, Opcode
 from wsproto.handshake import H11Handshake
 from wsproto.utilities import RemoteProtocolError
 
+from node.api.work import Steps
 from node.protocols.activemq.stomp.frames import quoted
 from node.protocols.activemq.stomp.origins import OriginPolicy
 from node.protocols.activemq.stomp.parser import FrameParser
@@ -23,7 +25,9 @@ from node.protocols.activemq.stomp.parser import FrameParser
 REQUEST_BYTES_MAX = 32 << 10
 SUBPROTOCOLS = ("v12.stomp", "v11.stomp", "v10.stomp", "stomp")  # The first is preferred.
 # Input is decoded in pieces, because a read can hold tens of thousands of empty messages.
-_PIECE_BYTES = 16 << 10
+_PIECE_BYTES = 4 << 10
+_CHECKED_BYTES, _CHECKING_US = 256 << 10, 1_000
+_FINAL = 0x80
 
 
 class WebSocketClosed(Exception):
@@ -79,14 +83,17 @@ class WebSocket:
             self._take_event(self._events.popleft())
         return True
 
-    def wrap(self, frame: bytes) -> bytes:
+    def wrap(self, frame: bytes) -> Steps[bytes]:
         """Returns a text message, as ActiveMQ sends, or a binary one if the frame is not UTF-8."""
         if self._socket is None:
             return b""
-        try:
-            return self._writer.send(events.TextMessage(frame.decode()))
-        except UnicodeDecodeError:
-            return self._writer.send(events.BytesMessage(frame))
+        is_text = frame.isascii() or (yield from _is_utf8(frame))
+        # The library would decode and copy the frame several times.
+        first, size = _FINAL | (Opcode.TEXT if is_text else Opcode.BINARY), len(frame)
+        if size < 126:
+            return bytes([first, size]) + frame
+        marker, width = (126, 2) if size < 1 << 16 else (127, 8)
+        return bytes([first, marker]) + size.to_bytes(width) + frame
 
     def goodbye(self) -> bytes:
         """Returns the last bytes of the connection."""
@@ -155,3 +162,16 @@ class WebSocket:
         )
         self._send(head.encode() + body)
         return WebSocketClosed(why)
+
+
+def _is_utf8(frame: bytes) -> Steps[bool]:
+    """A frame ends with ASCII, so no character can be incomplete at its end."""
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    for start in range(0, len(frame), _CHECKED_BYTES):
+        if start:
+            yield _CHECKING_US
+        try:
+            decoder.decode(frame[start : start + _CHECKED_BYTES])
+        except UnicodeDecodeError:
+            return False
+    return True

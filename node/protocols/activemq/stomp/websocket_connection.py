@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.api.work import Steps, completed
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp.connection import StompConnection
 from node.protocols.activemq.stomp.origins import OriginPolicy
@@ -32,7 +33,10 @@ class StompWebSocketConnection(StompConnection):
             return False
 
     def _wrap(self, frame: bytes) -> bytes:
-        return self._websocket.wrap(frame)
+        return completed(self._websocket.wrap(frame))
+
+    def _wrapped(self, steps: Steps[bytes]) -> Steps[bytes]:
+        return (yield from self._websocket.wrap((yield from steps)))
 
     def _close_socket(self) -> None:
         self._write(self._websocket.goodbye())

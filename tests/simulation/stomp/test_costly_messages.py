@@ -1,0 +1,21 @@
+"""Checks that frames which are encoded in steps keep their content and their place."""
+
+import pytest
+
+from tests.simulation.stomp.harness import simulate
+
+
+@pytest.mark.parametrize("websocket", [False, True])
+def test_a_receipt_and_the_close_follow_a_costly_message(websocket):
+    async def scenario(cluster):
+        client = await cluster.connect(websocket=websocket)
+        value, body = ":é\\" * 18_000, "é".encode() * 300_000
+        await client.publish("/queue/q", body, b"small", a=value)
+        await client.subscribe("/queue/q")
+        (first,) = await client.take()
+        await client.call("DISCONNECT")
+        (second,) = await client.take()
+        assert (first.body, first["a"], second.body, second["a"]) == (body, value, b"small", value)
+        await client.closing()
+
+    simulate(scenario)
