@@ -83,4 +83,4 @@ PREPARED_COPIES: Final = 16  # A transient queue reserves room for a transaction
 HELD_SCHEDULES: Final = 16  # A commit that only creates schedules waits for a backup's hold.
 UNDONE_ENTRIES: Final = 16  # An abort frees the entry ids and idempotent ids that it had used.
 ACKED_BY_ALL: Final = 16  # A deletion with ACKED also spares what stream subscriptions need.
-SALVAGED_REPLICAS: Final = 16  # A replica can be replaced by a new one on the same node.
+SALVAGED_REPLICAS: Final = 16  # Replacing a replica on its node; skipping forgotten ids.

@@ -10,17 +10,24 @@ import asyncio
 import logging
 from collections.abc import Callable
 
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.calls import peer_method
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.group import Group
 from cluster.host import Host
 from cluster.interfaces import PeerError
+from cluster.raft.errors import NotLeader
 from cluster.recovery import Recovery, RecoveryRefused
 from cluster.tasks import TaskGroup
+from cluster.v1 import calls_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
+_CONFIRM = peer_method("resumption.confirm", pb.RecoveryRequest, Empty)
+_CONFIRM_TIMEOUT_S = 3.0
 _INTERVAL_S = 0.1
 _AT_ONCE = 64
 
@@ -50,6 +57,7 @@ class Resumption:
         self._recovery = recovery
         self._has_peers = has_peers
         self._restart_with = restart_with
+        host.calls.serve(_CONFIRM, self._confirm_leadership)
 
     async def run(self) -> None:
         """Returns when no replica counts as salvaged. The controller's comes first, because the
@@ -103,6 +111,9 @@ class Resumption:
 
     async def _replace(self, group: Group) -> None:
         if group.group_id != CONTROLLER_GROUP_ID:
+            leader = self._host.peers.leader_node(group.group_id)
+            request = pb.RecoveryRequest(group_id=group.group_id)
+            await self._host.calls.ask(leader, _CONFIRM, request, timeout_s=_CONFIRM_TIMEOUT_S)
             command = c.ReplaceReplica(group_id=group.group_id, replica_id=group.replica_id)
             await self._controller.propose(command)
             return
@@ -116,6 +127,17 @@ class Resumption:
             if isinstance(new, c.MemberRegistered) and new.controller_replica_id != replica_id:
                 self._restart_with(new.controller_replica_id)
                 await asyncio.Future()
+
+    async def _confirm_leadership(self, request: pb.RecoveryRequest) -> Empty:
+        """A quiesced leader does not notice that its majority now consists of salvaged replicas.
+        A read makes it step down, before they are deleted in its favour. Raises PeerError."""
+        try:
+            if (group := self._host.groups.get(request.group_id)) is None:
+                raise NotLeader("the group has no replica here")
+            await group.read_index()
+        except NotLeader as error:
+            raise PeerError("NOT_LEADER", str(error)) from error
+        return Empty()
 
     async def _recover_if_local(self, group_id: int) -> None:
         row, is_controller = self._catalog.group(group_id), group_id == CONTROLLER_GROUP_ID

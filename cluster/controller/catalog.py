@@ -64,6 +64,9 @@ class Catalog(Tables):
         """Whether the catalog holds nothing that clients have created."""
         return not self.partition_count
 
+    def skip_forgotten_ids(self) -> None:
+        """Skips the ids that lost entries may have issued, which clients and partitions know."""
+
     def take_segments(self) -> list[tuple[bytes, list[Any]]]:
         """Returns the segments changed since the last call; see Table.take_dirty."""
         return [segment for table in self.tables() for segment in table.take_dirty()]

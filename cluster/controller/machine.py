@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from cluster import features
 from cluster.controller.catalog import Catalog
 from cluster.controller.codec import Codec
 from cluster.controller.model import Counters, known_machine_version
@@ -43,7 +44,7 @@ class CatalogMachine:
     def __init__(self, catalog: Catalog, codec: Codec) -> None:
         self.catalog = catalog
         self.codec = codec
-        self.applied_index = 0
+        self.applied_index = self._applied_term = 0
         self.is_leader = False
         self.term = 0
         self._on_change: list[ChangeListener] = []
@@ -61,7 +62,11 @@ class CatalogMachine:
         replies: list[object] = []
         for entry in entries:
             assert entry.index > self.applied_index, f"{entry.index} after {self.applied_index}"
-            self.applied_index = entry.index
+            # Only the term of a forced recovery begins with a configuration.
+            is_recovery = entry.kind == EntryKind.CONFIGURATION and entry.term > self._applied_term
+            if is_recovery and self.catalog.counters.machine_version >= features.SALVAGED_REPLICAS:
+                self.catalog.skip_forgotten_ids()
+            self.applied_index, self._applied_term = entry.index, entry.term
             replies.append(self._apply(entry) if entry.kind == EntryKind.COMMAND else None)
         changes = self.catalog.take_changes()
         if changes is not None:
@@ -106,7 +111,7 @@ class CatalogMachine:
             # The counters sort first, so rows of an unknown machine version are never decoded.
             if isinstance(rows[0], Counters):
                 known_machine_version(rows[0].machine_version)
-        self.applied_index = 0 if meta is None else meta.index
+        self.applied_index, self._applied_term = (meta.index, meta.term) if meta else (0, 0)
         self.catalog.restore(rows)
         self._notify(Changes(version=self.catalog.version, everything=True))
 

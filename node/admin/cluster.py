@@ -16,6 +16,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from cluster.worker_names import name_workers
+from node.admin.set_aside import AdminSetAside, may_see
 from node.admin.worker_totals import node_info
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.objects.endpoints import endpoints_of
@@ -55,6 +56,7 @@ class AdminCluster:
         self._access = access
         self._disk = disk
         self._limits = limits
+        self.set_aside = AdminSetAside(cluster, disk, seen=self.seen)
         cluster.calls.serve(_SEEN, lambda _: self._view())
         cluster.calls.serve(_DISK, lambda _: self._myself())
 
@@ -66,6 +68,8 @@ class AdminCluster:
         names = [topic.name for topic in fragile_topics(self._access.catalog)]
         response.fragile_topic_count = len(names)
         response.fragile_topics.extend(islice(filter(call.may_list, names), _FRAGILE_NAMES_MAX))
+        for aside in (one for node in response.nodes for one in node.set_aside):
+            aside.findings[:] = [one for one in aside.findings if may_see(call, one)]
         return response
 
     async def seen(self, deadline: Deadline) -> pb.GetClusterResponse:
@@ -172,10 +176,11 @@ class AdminCluster:
             return pb.NodeInfo()
 
     async def _myself(self) -> pb.NodeInfo:
-        room, short, missing = self._disk, 0, set[int]()
+        room, short, missing, salvaged = self._disk, 0, set[int](), 0
         for number, group in enumerate(self._cluster.groups(), start=1):
             if number % _GROUPS_AT_ONCE == 0:
                 await asyncio.sleep(0)
+            salvaged += group.is_salvaged
             row = self._access.catalog.group(group.group_id) if group.is_leader else None
             topic = self._access.catalog.topic(row.owner) if row is not None else None
             if topic is not None and (
@@ -192,6 +197,9 @@ class AdminCluster:
             under_replicated_partitions=short,
             out_of_sync_node_ids=sorted(missing),
             lists_no_peers=self._cluster.lists_no_peers,
+            salvaged_replicas=salvaged,
+            has_current_catalog=self._cluster.controller.has_refreshed,
+            set_aside=self.set_aside.local(),
         )
 
     async def _count(self, told: Mapping[int, int]) -> tuple[dict[int, int], pb.ClusterCounts]:

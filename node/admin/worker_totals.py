@@ -30,6 +30,9 @@ def node_info(catalog: Catalog, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
         node.under_replicated_partitions = sum(one.under_replicated_partitions for one in workers)
     node.out_of_sync_node_ids[:] = sorted({n for one in workers for n in one.out_of_sync_node_ids})
     _set_disk(node, workers)
+    node.salvaged_replicas = sum(one.salvaged_replicas for one in workers)
+    node.has_current_catalog = all(one.has_current_catalog for one in workers)
+    node.set_aside.extend(aside for one in workers[1:] for aside in one.set_aside)
     for one in workers:
         member = catalog.member(one.node_id)
         node.workers.add(

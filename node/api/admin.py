@@ -175,6 +175,9 @@ class AdminApi:
         self.add_node = change("AddNode", operations.add_node, ADMIN_CLUSTER)
         self.drain_node = change("DrainNode", operations.drain_node, ADMIN_CLUSTER)
         self.remove_node = change("RemoveNode", operations.remove_node, ADMIN_CLUSTER)
+        self.delete_set_aside = change(
+            "DeleteSetAside", service.cluster.set_aside.delete_set_aside, ADMIN_CLUSTER
+        )
         # Placement affects the load of all topics, so a topic's administrator cannot change it.
         place = AccessRule(None), ADMIN_CLUSTER
         self.move_replica = change("MoveReplica", operations.move_replica, *place)

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from node.cli import failures, recovery
+from node.cli import failures, recovery, set_aside
 from node.cli.completion import complete_topic
 from node.cli.groups import CommandGroup
 from node.cli.operations import operate, show_operation, wait_option
@@ -210,6 +210,13 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         if node.disk_full:
             room = shown_bytes(node.disk_free_bytes)
             problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
+            problems += [set_aside.describe(node, one) for one in node.set_aside]
+        if node.salvaged_replicas:
+            problems.append(
+                f"node {node.node_id} has {node.salvaged_replicas:,} replicas that were salvaged"
+                " from a damaged disk. If they have no leader, see"
+                " `quorumq cluster recover --all --dry-run`"
+            )
         if node.state == pb.NODE_STATE_ACTIVE and abs(node.clock_skew_ms) > _CLOCK_SKEW_MS_MAX:
             skew = shown_duration(node.clock_skew_ms)
             problems.append(f"the clock of node {node.node_id} is {skew} off")
@@ -282,6 +289,8 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
             f"{count:,} {'topic has' if count == 1 else 'topics have'} fewer than 3 replicas and"
             f" cannot survive the failure of a node{': ' * bool(names)}{', '.join(names)}. {remedy}"
         )
+    for node in cluster.nodes:
+        warnings += [set_aside.describe(node, one) for one in node.set_aside if not node.disk_full]
     peers = ",".join(f"{node.node_id}={node.peer_endpoint}" for node in cluster.nodes)
     warnings += [
         f"node {node.node_id} has no other node in `peers`. If it loses its disk while the others"
@@ -472,6 +481,9 @@ def recover(
     one PARTITION, or all leaderless partitions of TOPIC; remove the lost nodes with remove-node
     --force before recovering a topic.
 
+    --all also applies when the disks of a majority were damaged, as by a power failure. Each group
+    then continues with the best copy that its nodes have salvaged.
+
     Records stored only on the lost nodes are discarded, even if they were acknowledged. Restart
     those nodes instead if possible. After a recovery, never start them with their old data.
     """
@@ -544,13 +556,16 @@ def _recover_all(
     if not yes:
         with contextlib.redirect_stdout(sys.stderr):
             recovery.show_plan(Output("table"), plan, is_done=False)
-        confirm(yes, "recovering the cluster", "Give up what only the lost nodes had?")
+        confirm(yes, "recovering the cluster", "Give up what the surviving copies lack?")
         # A node may have come back while the question was open.
         if run(ctx, preview).lost != plan.lost:
             raise failures.CommandFailed("OPERATION_CONFLICT", "the nodes have changed: try again")
     run(ctx, lambda client: recovery.carry_out(client, plan), changes=True)
     recovery.show_plan(output, plan, is_done=True)
     recovery.check_outcome(plan)
+
+
+command.add_command(set_aside.delete_command)
 
 
 @command.command("transfer-leader")

@@ -7,6 +7,7 @@ done. An interrupted recovery therefore continues when the command is repeated.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ _TOPICS_PER_REQUEST = 1_000
 _AT_ONCE = 16
 _NO_REPLICA = "no replica of it is left"  # This begins a refusal of cluster/recovery.py.
 _ATTEMPTS, _PAUSE_S = 10, 0.5
+_RESUMED_WITHIN_S, _POLL_S = 120.0, 0.2
 
 
 @dataclass(slots=True)
@@ -57,6 +59,7 @@ class RecoveryPlan:
     partitions: list[LostPartition] = field(default_factory=list)
     unaffected_partitions: int = 0
     worker_names: dict[int, str] = field(default_factory=dict)
+    salvaged: dict[int, list[str]] = field(default_factory=dict)  # the findings, by node id
 
     @property
     def is_empty(self) -> bool:
@@ -129,18 +132,25 @@ async def plan_recovery(
     plan = RecoveryPlan(
         lost={node.node_id: node.incarnation for node in cluster.nodes if node.node_id in silent},
         recovers_controller=not cluster.HasField("controller"),
+        salvaged={n.node_id: _findings(n) for n in cluster.nodes if n.salvaged_replicas},
     )
     for node in cluster.nodes:
         if node.node_id not in silent:
             plan.worker_names |= _lost_workers(node, lost_nodes)
     plan.lost |= dict.fromkeys(plan.worker_names, "")
     survivors = {node.node_id for node in cluster.nodes} - set(silent)
-    plan.partitions, plan.unaffected_partitions = await _lost_partitions(client, survivors, silent)
+    found = await _lost_partitions(client, survivors, silent, plan.salvaged)
+    plan.partitions, plan.unaffected_partitions = found
     return plan
 
 
+def _findings(node: pb.NodeInfo) -> list[str]:
+    latest = {one.member_id: one for one in node.set_aside if one.is_salvaged}
+    return [finding for one in latest.values() for finding in one.findings or [one.reason]]
+
+
 async def _lost_partitions(
-    client: Client, survivors: set[int], just_lost: Collection[int]
+    client: Client, survivors: set[int], just_lost: Collection[int], salvaged: Collection[int]
 ) -> tuple[list[LostPartition], int]:
     """Returns the partitions that need recovery, and the number of the others."""
     # Before the first transaction, its metadata has an error and no partitions.
@@ -155,6 +165,8 @@ async def _lost_partitions(
                 # A leader may not have noticed the loss yet. And since the replicas include those
                 # that do not vote, a partition without a leader is tried even if most survive.
                 is_doubtful = len(left) <= len(lost) and any(n in just_lost for n in lost)
+                intact = [n for n in left if n not in salvaged]
+                is_doubtful |= intact != left and 2 * len(intact) <= len(row.replica_node_ids)
                 if row.leader.node_id in survivors and not is_doubtful:
                     others += 1
                 else:
@@ -166,8 +178,9 @@ async def _lost_partitions(
 async def carry_out(client: Client, plan: RecoveryPlan) -> None:
     """Recovers the cluster, and replaces the plan's partitions with the outcomes."""
     if plan.recovers_controller:
-        leader = await client.admin.recover_partition("", lost_node_ids=list(plan.lost))
-        _report(f"recovered the controller on node {leader.node_id}")
+        await _recover_controller(client, plan)
+    if plan.salvaged:
+        await _await_catalogs(client, plan.lost)
     for node_id, incarnation in plan.lost.items():
         cluster = await client.admin.get_cluster()
         # A node with an empty disk may have taken its place meanwhile.
@@ -182,13 +195,42 @@ async def carry_out(client: Client, plan: RecoveryPlan) -> None:
             _report(f"removed {plan.name_of(node_id)}")
     # The recovered controller may know topics that the node behind the preview did not.
     survivors = {node.node_id for node in (await client.admin.get_cluster()).nodes}
-    found = await _lost_partitions(client, survivors - plan.lost.keys(), plan.lost)
+    found = await _lost_partitions(client, survivors - plan.lost.keys(), plan.lost, plan.salvaged)
     plan.partitions, plan.unaffected_partitions = found
     slots = asyncio.Semaphore(_AT_ONCE)
     wanted = [partition for partition in plan.partitions if partition.outcome == RECOVER]
     await asyncio.gather(*(_recover(client, partition, slots) for partition in wanted))
     plan.unaffected_partitions += plan.count(RECOVER)
     plan.partitions = [partition for partition in plan.partitions if partition.outcome != RECOVER]
+
+
+async def _recover_controller(client: Client, plan: RecoveryPlan) -> None:
+    try:
+        await client.admin.recover_partition("", lost_node_ids=list(plan.lost))
+    except QuorumqError as error:
+        # A node with a salvaged catalog restarts as soon as another node leads the controller.
+        if not plan.salvaged or error.outcome_known:
+            raise
+    else:
+        _report("recovered the controller")
+
+
+async def _await_catalogs(client: Client, lost: Collection[int]) -> None:
+    """Waits until the nodes that had a salvaged catalog have the controller's instead."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_RESUMED_WITHIN_S):
+            while True:
+                with contextlib.suppress(QuorumqError):
+                    cluster = await client.admin.get_cluster()
+                    nodes = [
+                        node
+                        for node in cluster.nodes
+                        if {node.node_id, *(w.member_id for w in node.workers)}.isdisjoint(lost)
+                    ]
+                    if cluster.HasField("controller") and all(n.has_current_catalog for n in nodes):
+                        return
+                await asyncio.sleep(_POLL_S)
+    raise CommandFailed("INCOMPLETE", "not all nodes follow the controller yet: try again")
 
 
 async def _recover(client: Client, lost: LostPartition, slots: asyncio.Semaphore) -> None:
@@ -228,6 +270,7 @@ def show_plan(output: Output, plan: RecoveryPlan, *, is_done: bool) -> None:
                 "done": is_done,
                 "lost_node_ids": list(plan.lost),
                 "recovers_controller": plan.recovers_controller,
+                "salvaged": [{"node_id": n, "findings": f} for n, f in plan.salvaged.items()],
                 "partitions": rows,
                 "unaffected_partitions": plan.unaffected_partitions,
             }
@@ -245,7 +288,7 @@ def _row(lost: LostPartition) -> dict[str, Any]:
 def _preview(plan: RecoveryPlan) -> Sequence[str]:
     if plan.is_empty:
         return ["Nothing to recover: all nodes answer and all partitions have a leader."]
-    lines = ["The recovery will:"]
+    lines = [*_losses(plan), "The recovery will:"]
     if plan.recovers_controller:
         lines.append("- recover the controller, which may forget the latest topics and settings")
     if plan.lost:
@@ -257,11 +300,24 @@ def _preview(plan: RecoveryPlan) -> Sequence[str]:
     return [*lines, f"{plan.unaffected_partitions:,} other partitions keep their majority."]
 
 
+def _losses(plan: RecoveryPlan) -> list[str]:
+    lines = []
+    for node_id, findings in plan.salvaged.items():
+        lines.append(f"Node {node_id} has salvaged its data from a damaged disk:")
+        lines += [f"- {finding}" for finding in findings]
+    if lines:
+        lines.append("Each group keeps its most complete copy. What that copy lacks is lost.")
+    return lines
+
+
 def _result(plan: RecoveryPlan) -> Sequence[str]:
-    return [
-        f"Recovered {plan.count(RECOVERED):,} partitions. Never start the lost nodes with their old"
-        " data. Start empty nodes in their place, and the replicas are restored."
-    ]
+    advice = "The other replicas are being restored."
+    if plan.lost:
+        advice = (
+            "Never start the lost nodes with their old data. Start empty nodes in their place, and"
+            " the replicas are restored."
+        )
+    return [*_losses(plan), f"Recovered {plan.count(RECOVERED):,} partitions. {advice}"]
 
 
 def check_outcome(plan: RecoveryPlan) -> None:

@@ -20,6 +20,10 @@ from node.metadata.security import commands as s
 from node.metadata.topics import apply as apply_topics
 from node.metadata.topics import commands as t
 from node.metadata.topics import growth as apply_growth
+from node.metadata.topics.model import TopicCounters
+
+_FORGOTTEN_PRODUCERS_MAX = 1 << 32
+_FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
 
 
 class TopicCatalog(RoutingTables, Catalog):
@@ -66,6 +70,11 @@ class TopicCatalog(RoutingTables, Catalog):
     def is_unused(self) -> bool:
         rows = self.users, self.acls, self.quotas, self.exchanges, self.bindings
         return super().is_unused and not any(rows)
+
+    def skip_forgotten_ids(self) -> None:
+        """A new producer or subscription would otherwise inherit the state of a forgotten one."""
+        self.take_number("next_producer_id", _FORGOTTEN_PRODUCERS_MAX, of=TopicCounters)
+        self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:
         """Returns a group's topic name and partition; None for the controller or a deleted one."""

@@ -70,6 +70,7 @@ class SalvagedCatalog:
         if self.is_rebuilt:
             machine = self._machine
             machine.applied_index = max(1, machine.applied_index)
+            self.catalog.skip_forgotten_ids()
             machine.mark_all_changed()
             self._stored.rewrite(machine.freeze(), machine.live_index(), replica_id)
 

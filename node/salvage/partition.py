@@ -40,6 +40,7 @@ class PartitionLoss:
     lost_offsets: list[Range] = field(default_factory=list)
     repeats_deliveries: bool = False
     has_guessed_offsets: bool = False
+    open_transactions: int = 0
 
 
 def salvage_partition(
@@ -64,6 +65,7 @@ def salvage_partition(
     for subscription_id in queues:
         machine.queues.open(subscription_id, machine.live_offset(0), None, index=0)
     _remove_lost_records(stored, machine, index, loss)
+    loss.open_transactions = len(machine.transactions.open) if loss.repeats_deliveries else 0
     if not machine.applied_index:
         loss.is_empty, loss.lost_entries = True, 1
         machine.skip(1)

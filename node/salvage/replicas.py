@@ -137,5 +137,7 @@ def _describe(loss: PartitionLoss) -> Iterator[str]:
         yield f"{count:,} records are lost, at the offsets {', '.join(shown)}{more}"
     if loss.has_guessed_offsets:
         yield "some records may have other offsets than before"
+    if count := loss.open_transactions:
+        yield f"{count:,} transactions are open, and are aborted if their outcomes are lost"
     if loss.repeats_deliveries:
         yield "part of its log is lost, and consumers may receive records again"

@@ -94,6 +94,7 @@ RULES = {
     "AddNode": (ADMIN_CLUSTER, {}),
     "DrainNode": (ADMIN_CLUSTER, {}),
     "RemoveNode": (ADMIN_CLUSTER, {}),
+    "DeleteSetAside": (ADMIN_CLUSTER, {}),
     "MoveReplica": (ADMIN_CLUSTER, TOPIC),
     "TransferLeader": (ADMIN_CLUSTER, TOPIC),
     "RecoverPartition": (ADMIN_CLUSTER, TOPIC),

@@ -6503,6 +6503,9 @@ type NodeInfo struct {
 	HasEmptySuccessor         bool                   `protobuf:"varint,31,opt,name=has_empty_successor,json=hasEmptySuccessor,proto3" json:"has_empty_successor,omitempty"`
 	ListsNoPeers              bool                   `protobuf:"varint,32,opt,name=lists_no_peers,json=listsNoPeers,proto3" json:"lists_no_peers,omitempty"`
 	Workers                   []*WorkerInfo          `protobuf:"bytes,33,rep,name=workers,proto3" json:"workers,omitempty"`
+	SetAside                  []*SetAsideDirectory   `protobuf:"bytes,34,rep,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	SalvagedReplicas          uint32                 `protobuf:"varint,35,opt,name=salvaged_replicas,json=salvagedReplicas,proto3" json:"salvaged_replicas,omitempty"`
+	HasCurrentCatalog         bool                   `protobuf:"varint,36,opt,name=has_current_catalog,json=hasCurrentCatalog,proto3" json:"has_current_catalog,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -6698,6 +6701,199 @@ func (x *NodeInfo) GetWorkers() []*WorkerInfo {
 	return nil
 }
 
+func (x *NodeInfo) GetSetAside() []*SetAsideDirectory {
+	if x != nil {
+		return x.SetAside
+	}
+	return nil
+}
+
+func (x *NodeInfo) GetSalvagedReplicas() uint32 {
+	if x != nil {
+		return x.SalvagedReplicas
+	}
+	return 0
+}
+
+func (x *NodeInfo) GetHasCurrentCatalog() bool {
+	if x != nil {
+		return x.HasCurrentCatalog
+	}
+	return false
+}
+
+type SetAsideDirectory struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Path          string                 `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
+	MemberId      uint64                 `protobuf:"varint,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	SizeBytes     uint64                 `protobuf:"varint,3,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	IsSalvaged    bool                   `protobuf:"varint,5,opt,name=is_salvaged,json=isSalvaged,proto3" json:"is_salvaged,omitempty"`
+	Findings      []string               `protobuf:"bytes,6,rep,name=findings,proto3" json:"findings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetAsideDirectory) Reset() {
+	*x = SetAsideDirectory{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetAsideDirectory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetAsideDirectory) ProtoMessage() {}
+
+func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetAsideDirectory.ProtoReflect.Descriptor instead.
+func (*SetAsideDirectory) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+}
+
+func (x *SetAsideDirectory) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *SetAsideDirectory) GetMemberId() uint64 {
+	if x != nil {
+		return x.MemberId
+	}
+	return 0
+}
+
+func (x *SetAsideDirectory) GetSizeBytes() uint64 {
+	if x != nil {
+		return x.SizeBytes
+	}
+	return 0
+}
+
+func (x *SetAsideDirectory) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *SetAsideDirectory) GetIsSalvaged() bool {
+	if x != nil {
+		return x.IsSalvaged
+	}
+	return false
+}
+
+func (x *SetAsideDirectory) GetFindings() []string {
+	if x != nil {
+		return x.Findings
+	}
+	return nil
+}
+
+type DeleteSetAsideRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteSetAsideRequest) Reset() {
+	*x = DeleteSetAsideRequest{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteSetAsideRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteSetAsideRequest) ProtoMessage() {}
+
+func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteSetAsideRequest.ProtoReflect.Descriptor instead.
+func (*DeleteSetAsideRequest) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+}
+
+func (x *DeleteSetAsideRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+type DeleteSetAsideResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Deleted       []*SetAsideDirectory   `protobuf:"bytes,1,rep,name=deleted,proto3" json:"deleted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteSetAsideResponse) Reset() {
+	*x = DeleteSetAsideResponse{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteSetAsideResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteSetAsideResponse) ProtoMessage() {}
+
+func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteSetAsideResponse.ProtoReflect.Descriptor instead.
+func (*DeleteSetAsideResponse) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+}
+
+func (x *DeleteSetAsideResponse) GetDeleted() []*SetAsideDirectory {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
+}
+
 type WorkerInfo struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Worker            uint32                 `protobuf:"varint,1,opt,name=worker,proto3" json:"worker,omitempty"`
@@ -6714,7 +6910,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6726,7 +6922,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6739,7 +6935,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -6809,7 +7005,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6821,7 +7017,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6834,7 +7030,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -6871,7 +7067,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6883,7 +7079,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6896,7 +7092,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -6955,7 +7151,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6967,7 +7163,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6980,7 +7176,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -7084,7 +7280,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7096,7 +7292,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7109,7 +7305,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -7135,7 +7331,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7147,7 +7343,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7160,7 +7356,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -7180,7 +7376,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7192,7 +7388,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7205,7 +7401,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -7231,7 +7427,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7243,7 +7439,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7256,7 +7452,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -7276,7 +7472,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7288,7 +7484,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7301,7 +7497,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -7327,7 +7523,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7339,7 +7535,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7352,7 +7548,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -7374,7 +7570,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7386,7 +7582,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7399,7 +7595,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -7439,7 +7635,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7451,7 +7647,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7464,7 +7660,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -7485,7 +7681,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7497,7 +7693,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7510,7 +7706,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -7543,7 +7739,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7555,7 +7751,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7568,7 +7764,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -7589,7 +7785,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7601,7 +7797,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7614,7 +7810,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -7647,7 +7843,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7659,7 +7855,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7672,7 +7868,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -7708,7 +7904,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7720,7 +7916,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7733,7 +7929,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -7873,7 +8069,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7885,7 +8081,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7898,7 +8094,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -7931,7 +8127,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7943,7 +8139,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7956,7 +8152,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -7975,7 +8171,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7987,7 +8183,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8000,7 +8196,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -8019,7 +8215,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8031,7 +8227,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8044,7 +8240,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -8066,7 +8262,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8078,7 +8274,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8091,7 +8287,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -8132,7 +8328,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8144,7 +8340,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8157,7 +8353,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -8188,7 +8384,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8200,7 +8396,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8213,7 +8409,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -8269,7 +8465,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8281,7 +8477,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8294,7 +8490,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -8333,7 +8529,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8345,7 +8541,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8358,7 +8554,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -8424,7 +8620,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8436,7 +8632,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8449,7 +8645,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -8506,7 +8702,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8518,7 +8714,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8531,7 +8727,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -8581,7 +8777,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8593,7 +8789,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8606,7 +8802,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -8713,7 +8909,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8725,7 +8921,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8738,7 +8934,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -8799,7 +8995,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8811,7 +9007,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8824,7 +9020,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -8944,7 +9140,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8956,7 +9152,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8969,7 +9165,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -9013,7 +9209,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9025,7 +9221,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9038,7 +9234,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -9087,7 +9283,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9099,7 +9295,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9112,7 +9308,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -9149,7 +9345,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9161,7 +9357,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9174,7 +9370,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -9222,7 +9418,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9234,7 +9430,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9247,7 +9443,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -9276,7 +9472,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9288,7 +9484,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9301,7 +9497,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -9344,7 +9540,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9356,7 +9552,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9369,7 +9565,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -9420,7 +9616,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9432,7 +9628,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9445,7 +9641,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -9542,7 +9738,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9554,7 +9750,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9567,7 +9763,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -9595,7 +9791,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9607,7 +9803,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9620,7 +9816,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -9665,7 +9861,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9677,7 +9873,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9690,7 +9886,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -9796,7 +9992,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9808,7 +10004,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9821,7 +10017,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -9862,7 +10058,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9874,7 +10070,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9887,7 +10083,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -9925,7 +10121,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9937,7 +10133,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9950,7 +10146,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -10070,7 +10266,7 @@ type SubscriptionStatistics struct {
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10082,7 +10278,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10095,7 +10291,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -10243,7 +10439,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10255,7 +10451,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10268,7 +10464,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -10363,7 +10559,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10375,7 +10571,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10388,7 +10584,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -10453,7 +10649,7 @@ type GetStatisticsHistoryRequest struct {
 
 func (x *GetStatisticsHistoryRequest) Reset() {
 	*x = GetStatisticsHistoryRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10465,7 +10661,7 @@ func (x *GetStatisticsHistoryRequest) String() string {
 func (*GetStatisticsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10478,7 +10674,7 @@ func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
@@ -10529,7 +10725,7 @@ type GetStatisticsHistoryResponse struct {
 
 func (x *GetStatisticsHistoryResponse) Reset() {
 	*x = GetStatisticsHistoryResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10541,7 +10737,7 @@ func (x *GetStatisticsHistoryResponse) String() string {
 func (*GetStatisticsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10554,7 +10750,7 @@ func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
@@ -10602,7 +10798,7 @@ type StatisticsSeries struct {
 
 func (x *StatisticsSeries) Reset() {
 	*x = StatisticsSeries{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10614,7 +10810,7 @@ func (x *StatisticsSeries) String() string {
 func (*StatisticsSeries) ProtoMessage() {}
 
 func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10627,7 +10823,7 @@ func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
 func (*StatisticsSeries) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *StatisticsSeries) GetName() string {
@@ -11270,7 +11466,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xc7\b\n" +
+	"\x11GetClusterRequest\"\xe0\t\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -11295,12 +11491,28 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x12foreign_cluster_id\x18\x1e \x01(\tH\x01R\x10foreignClusterId\x88\x01\x01\x12.\n" +
 	"\x13has_empty_successor\x18\x1f \x01(\bR\x11hasEmptySuccessor\x12$\n" +
 	"\x0elists_no_peers\x18  \x01(\bR\flistsNoPeers\x120\n" +
-	"\aworkers\x18! \x03(\v2\x16.quorumq.v1.WorkerInfoR\aworkers\x1aD\n" +
+	"\aworkers\x18! \x03(\v2\x16.quorumq.v1.WorkerInfoR\aworkers\x12:\n" +
+	"\tset_aside\x18\" \x03(\v2\x1d.quorumq.v1.SetAsideDirectoryR\bsetAside\x12+\n" +
+	"\x11salvaged_replicas\x18# \x01(\rR\x10salvagedReplicas\x12.\n" +
+	"\x13has_current_catalog\x18$ \x01(\bR\x11hasCurrentCatalog\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
 	"\x1c_under_replicated_partitionsB\x15\n" +
-	"\x13_foreign_cluster_id\"\xa3\x02\n" +
+	"\x13_foreign_cluster_id\"\xb8\x01\n" +
+	"\x11SetAsideDirectory\x12\x12\n" +
+	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1b\n" +
+	"\tmember_id\x18\x02 \x01(\x04R\bmemberId\x12\x1d\n" +
+	"\n" +
+	"size_bytes\x18\x03 \x01(\x04R\tsizeBytes\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1f\n" +
+	"\vis_salvaged\x18\x05 \x01(\bR\n" +
+	"isSalvaged\x12\x1a\n" +
+	"\bfindings\x18\x06 \x03(\tR\bfindings\"0\n" +
+	"\x15DeleteSetAsideRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"Q\n" +
+	"\x16DeleteSetAsideResponse\x127\n" +
+	"\adeleted\x18\x01 \x03(\v2\x1d.quorumq.v1.SetAsideDirectoryR\adeleted\"\xa3\x02\n" +
 	"\n" +
 	"WorkerInfo\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\rR\x06worker\x12\x1b\n" +
@@ -11781,7 +11993,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1eWAIT_REASON_BEHIND_TRANSACTION\x10\x0e\x12\x18\n" +
 	"\x14WAIT_REASON_PREPARED\x10\x0f\x12\x1c\n" +
 	"\x18WAIT_REASON_NOT_SELECTED\x10\x10\x12\x1a\n" +
-	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\xd6\x1d\n" +
+	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\xaf\x1e\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -11828,7 +12040,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"RemoveNode\x12\x1d.quorumq.v1.RemoveNodeRequest\x1a\x1e.quorumq.v1.RemoveNodeResponse\x12N\n" +
 	"\vMoveReplica\x12\x1e.quorumq.v1.MoveReplicaRequest\x1a\x1f.quorumq.v1.MoveReplicaResponse\x12W\n" +
 	"\x0eTransferLeader\x12!.quorumq.v1.TransferLeaderRequest\x1a\".quorumq.v1.TransferLeaderResponse\x12]\n" +
-	"\x10RecoverPartition\x12#.quorumq.v1.RecoverPartitionRequest\x1a$.quorumq.v1.RecoverPartitionResponse\x12Q\n" +
+	"\x10RecoverPartition\x12#.quorumq.v1.RecoverPartitionRequest\x1a$.quorumq.v1.RecoverPartitionResponse\x12W\n" +
+	"\x0eDeleteSetAside\x12!.quorumq.v1.DeleteSetAsideRequest\x1a\".quorumq.v1.DeleteSetAsideResponse\x12Q\n" +
 	"\fGetOperation\x12\x1f.quorumq.v1.GetOperationRequest\x1a .quorumq.v1.GetOperationResponse\x12Z\n" +
 	"\x0fCancelOperation\x12\".quorumq.v1.CancelOperationRequest\x1a#.quorumq.v1.CancelOperationResponse\x12W\n" +
 	"\x0eListOperations\x12!.quorumq.v1.ListOperationsRequest\x1a\".quorumq.v1.ListOperationsResponseB\x8c\x01\n" +
@@ -11850,7 +12063,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 137)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 140)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(ReplicaRole)(0),                      // 1: quorumq.v1.ReplicaRole
@@ -11944,84 +12157,87 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*RedriveResponse)(nil),               // 89: quorumq.v1.RedriveResponse
 	(*GetClusterRequest)(nil),             // 90: quorumq.v1.GetClusterRequest
 	(*NodeInfo)(nil),                      // 91: quorumq.v1.NodeInfo
-	(*WorkerInfo)(nil),                    // 92: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 93: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 94: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 95: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 96: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 97: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 98: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 99: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 100: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 101: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 102: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 103: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 104: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 105: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 106: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 107: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 108: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 109: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 110: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 111: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 112: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 113: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 114: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 115: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 116: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 117: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 118: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 119: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 120: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 121: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 122: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 123: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 124: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 125: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 126: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 127: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 128: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 129: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 130: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 131: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 132: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 133: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 134: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 135: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 136: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 137: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 138: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 139: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 140: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 141: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 142: quorumq.v1.StatisticsSeries
-	nil,                                   // 143: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 144: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 145: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 146: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 147: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 148: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 149: quorumq.v1.Leader
-	(*Error)(nil),                         // 150: quorumq.v1.Error
-	(*QueueConfig)(nil),                   // 151: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 152: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),               // 153: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 154: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 155: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 156: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 157: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 158: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 159: quorumq.v1.Feature
-	(Codec)(0),                            // 160: quorumq.v1.Codec
-	(*Limit)(nil),                         // 161: quorumq.v1.Limit
-	(*ListConnectionsRequest)(nil),        // 162: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 163: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 164: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 165: quorumq.v1.CloseConnectionRequest
-	(*ListConnectionsResponse)(nil),       // 166: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 167: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 168: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 169: quorumq.v1.CloseConnectionResponse
+	(*SetAsideDirectory)(nil),             // 92: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 93: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 94: quorumq.v1.DeleteSetAsideResponse
+	(*WorkerInfo)(nil),                    // 95: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 96: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 97: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 98: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 99: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 100: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 101: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 102: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 103: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 104: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 105: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 106: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 107: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 108: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 109: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 110: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 111: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 112: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 113: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 114: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 115: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 116: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 117: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 118: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 119: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 120: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 121: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 122: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 123: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 124: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 125: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 126: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 127: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 128: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 129: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 130: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 131: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 132: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 133: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 134: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 135: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 136: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 137: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 138: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 139: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 140: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 141: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 142: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 143: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 144: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 145: quorumq.v1.StatisticsSeries
+	nil,                                   // 146: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 147: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 148: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 149: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 150: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 151: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 152: quorumq.v1.Leader
+	(*Error)(nil),                         // 153: quorumq.v1.Error
+	(*QueueConfig)(nil),                   // 154: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 155: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),               // 156: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 157: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 158: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 159: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 160: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 161: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 162: quorumq.v1.Feature
+	(Codec)(0),                            // 163: quorumq.v1.Codec
+	(*Limit)(nil),                         // 164: quorumq.v1.Limit
+	(*ListConnectionsRequest)(nil),        // 165: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 166: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 167: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 168: quorumq.v1.CloseConnectionRequest
+	(*ListConnectionsResponse)(nil),       // 169: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 170: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 171: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 172: quorumq.v1.CloseConnectionResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -12029,229 +12245,233 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	11,  // 2: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	12,  // 3: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	11,  // 4: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	148, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	151, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	12,  // 6: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	1,   // 7: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	149, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	152, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	20,  // 9: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	150, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	153, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	22,  // 11: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
 	12,  // 12: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	21,  // 13: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	12,  // 14: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	2,   // 15: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	151, // 16: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	151, // 17: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	154, // 16: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	154, // 17: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	26,  // 18: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
 	26,  // 19: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	152, // 20: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	155, // 20: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	27,  // 21: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	26,  // 22: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	148, // 23: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	151, // 23: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	27,  // 24: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	150, // 25: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	153, // 25: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	22,  // 26: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
 	27,  // 27: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	35,  // 28: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
 	27,  // 29: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
 	41,  // 30: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
 	35,  // 31: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	150, // 32: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	153, // 32: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
 	39,  // 33: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
 	39,  // 34: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
 	40,  // 35: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
 	42,  // 36: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	149, // 37: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	152, // 37: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
 	49,  // 38: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	150, // 39: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	153, // 40: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	153, // 39: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	156, // 40: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
 	48,  // 41: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
 	50,  // 42: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	149, // 43: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	152, // 44: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	152, // 43: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	155, // 44: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
 	52,  // 45: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	154, // 46: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	150, // 47: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	157, // 46: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	153, // 47: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
 	54,  // 48: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	155, // 49: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	158, // 49: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
 	58,  // 50: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
 	58,  // 51: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
 	62,  // 52: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	156, // 53: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	159, // 53: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
 	65,  // 54: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
 	67,  // 55: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
 	71,  // 56: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	152, // 57: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	152, // 58: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	155, // 57: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	155, // 58: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
 	75,  // 59: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	157, // 60: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	160, // 60: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	3,   // 61: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	152, // 62: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	155, // 62: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
 	3,   // 63: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	155, // 64: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	158, // 64: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
 	81,  // 65: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
 	83,  // 66: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	158, // 67: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	161, // 67: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
 	85,  // 68: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
 	88,  // 69: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
 	58,  // 70: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	108, // 71: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	111, // 71: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
 	4,   // 72: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	143, // 73: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	92,  // 74: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	4,   // 75: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	159, // 76: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	149, // 77: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	91,  // 78: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	94,  // 79: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	93,  // 80: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	160, // 81: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	161, // 82: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	108, // 83: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 84: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 85: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 86: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	149, // 87: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	149, // 88: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 89: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 90: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	150, // 91: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	108, // 92: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 93: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	108, // 94: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	150, // 95: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	58,  // 96: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	117, // 97: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	115, // 98: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	119, // 99: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	122, // 100: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	122, // 101: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	115, // 102: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 103: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	155, // 104: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	123, // 105: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	124, // 106: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	125, // 107: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	126, // 108: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	8,   // 109: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 110: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	130, // 111: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 112: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	58,  // 113: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 114: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	126, // 115: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	128, // 116: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	127, // 117: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	129, // 118: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	144, // 119: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	145, // 120: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	132, // 121: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	132, // 122: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	132, // 123: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	134, // 124: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	146, // 125: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	147, // 126: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	22,  // 127: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	2,   // 128: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	133, // 129: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	135, // 130: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	136, // 131: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	137, // 132: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	138, // 133: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	142, // 134: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	13,  // 135: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 136: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 137: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 138: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	24,  // 139: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	28,  // 140: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	30,  // 141: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	32,  // 142: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	34,  // 143: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	37,  // 144: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	43,  // 145: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	45,  // 146: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	47,  // 147: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	53,  // 148: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	56,  // 149: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	59,  // 150: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	61,  // 151: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	64,  // 152: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	68,  // 153: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	70,  // 154: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	73,  // 155: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	76,  // 156: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	78,  // 157: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	80,  // 158: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	84,  // 159: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	87,  // 160: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	116, // 161: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	120, // 162: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	131, // 163: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	140, // 164: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	162, // 165: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	163, // 166: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	164, // 167: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	165, // 168: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	90,  // 169: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	96,  // 170: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	98,  // 171: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	100, // 172: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	102, // 173: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	104, // 174: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	106, // 175: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	109, // 176: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	111, // 177: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	113, // 178: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 179: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 180: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 181: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	23,  // 182: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	25,  // 183: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	29,  // 184: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	31,  // 185: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	33,  // 186: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	36,  // 187: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	38,  // 188: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	44,  // 189: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	46,  // 190: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	51,  // 191: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	55,  // 192: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	57,  // 193: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	60,  // 194: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	63,  // 195: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	66,  // 196: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	69,  // 197: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	72,  // 198: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	74,  // 199: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	77,  // 200: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	79,  // 201: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	82,  // 202: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	86,  // 203: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	89,  // 204: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	118, // 205: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	121, // 206: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	139, // 207: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	141, // 208: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	166, // 209: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	167, // 210: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	168, // 211: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	169, // 212: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	95,  // 213: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	97,  // 214: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	99,  // 215: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	101, // 216: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	103, // 217: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	105, // 218: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	107, // 219: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	110, // 220: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	112, // 221: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	114, // 222: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	179, // [179:223] is the sub-list for method output_type
-	135, // [135:179] is the sub-list for method input_type
-	135, // [135:135] is the sub-list for extension type_name
-	135, // [135:135] is the sub-list for extension extendee
-	0,   // [0:135] is the sub-list for field type_name
+	146, // 73: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	95,  // 74: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	92,  // 75: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	92,  // 76: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	4,   // 77: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	162, // 78: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	152, // 79: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	91,  // 80: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	97,  // 81: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	96,  // 82: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	163, // 83: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	164, // 84: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	111, // 85: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	111, // 86: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	111, // 87: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	111, // 88: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	152, // 89: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	152, // 90: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	5,   // 91: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	6,   // 92: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	153, // 93: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	111, // 94: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	111, // 95: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	111, // 96: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	153, // 97: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	58,  // 98: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	120, // 99: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	118, // 100: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	122, // 101: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	125, // 102: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	125, // 103: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	118, // 104: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 105: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	158, // 106: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	126, // 107: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	127, // 108: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	128, // 109: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	129, // 110: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	8,   // 111: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 112: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	133, // 113: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 114: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	58,  // 115: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 116: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	129, // 117: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	131, // 118: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	130, // 119: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	132, // 120: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	147, // 121: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	148, // 122: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	135, // 123: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	135, // 124: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	135, // 125: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	137, // 126: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	149, // 127: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	150, // 128: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	22,  // 129: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	2,   // 130: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	136, // 131: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	138, // 132: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	139, // 133: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	140, // 134: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	141, // 135: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	145, // 136: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	13,  // 137: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 138: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 139: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 140: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	24,  // 141: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	28,  // 142: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	30,  // 143: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	32,  // 144: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	34,  // 145: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	37,  // 146: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	43,  // 147: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	45,  // 148: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	47,  // 149: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	53,  // 150: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	56,  // 151: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	59,  // 152: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	61,  // 153: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	64,  // 154: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	68,  // 155: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	70,  // 156: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	73,  // 157: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	76,  // 158: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	78,  // 159: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	80,  // 160: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	84,  // 161: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	87,  // 162: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	119, // 163: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	123, // 164: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	134, // 165: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	143, // 166: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	165, // 167: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	166, // 168: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	167, // 169: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	168, // 170: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	90,  // 171: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	99,  // 172: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	101, // 173: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	103, // 174: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	105, // 175: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	107, // 176: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	109, // 177: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	93,  // 178: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	112, // 179: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	114, // 180: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	116, // 181: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 182: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 183: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 184: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	23,  // 185: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	25,  // 186: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	29,  // 187: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	31,  // 188: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	33,  // 189: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	36,  // 190: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	38,  // 191: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	44,  // 192: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	46,  // 193: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	51,  // 194: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	55,  // 195: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	57,  // 196: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	60,  // 197: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	63,  // 198: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	66,  // 199: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	69,  // 200: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	72,  // 201: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	74,  // 202: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	77,  // 203: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	79,  // 204: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	82,  // 205: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	86,  // 206: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	89,  // 207: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	121, // 208: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	124, // 209: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	142, // 210: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	144, // 211: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	169, // 212: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	170, // 213: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	171, // 214: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	172, // 215: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	98,  // 216: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	100, // 217: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	102, // 218: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	104, // 219: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	106, // 220: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	108, // 221: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	110, // 222: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	94,  // 223: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	113, // 224: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	115, // 225: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	117, // 226: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	182, // [182:227] is the sub-list for method output_type
+	137, // [137:182] is the sub-list for method input_type
+	137, // [137:137] is the sub-list for extension type_name
+	137, // [137:137] is the sub-list for extension extendee
+	0,   // [0:137] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -12306,30 +12526,30 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[84].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[97].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[98].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[104].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[96].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[100].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[101].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[112].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[111].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[115].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[117].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[114].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[116].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[119].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[125].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[120].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[121].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[122].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[128].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      11,
-			NumMessages:   137,
+			NumMessages:   140,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

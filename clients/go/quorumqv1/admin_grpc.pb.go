@@ -60,6 +60,7 @@ const (
 	AdminService_MoveReplica_FullMethodName           = "/quorumq.v1.AdminService/MoveReplica"
 	AdminService_TransferLeader_FullMethodName        = "/quorumq.v1.AdminService/TransferLeader"
 	AdminService_RecoverPartition_FullMethodName      = "/quorumq.v1.AdminService/RecoverPartition"
+	AdminService_DeleteSetAside_FullMethodName        = "/quorumq.v1.AdminService/DeleteSetAside"
 	AdminService_GetOperation_FullMethodName          = "/quorumq.v1.AdminService/GetOperation"
 	AdminService_CancelOperation_FullMethodName       = "/quorumq.v1.AdminService/CancelOperation"
 	AdminService_ListOperations_FullMethodName        = "/quorumq.v1.AdminService/ListOperations"
@@ -110,6 +111,7 @@ type AdminServiceClient interface {
 	MoveReplica(ctx context.Context, in *MoveReplicaRequest, opts ...grpc.CallOption) (*MoveReplicaResponse, error)
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
 	RecoverPartition(ctx context.Context, in *RecoverPartitionRequest, opts ...grpc.CallOption) (*RecoverPartitionResponse, error)
+	DeleteSetAside(ctx context.Context, in *DeleteSetAsideRequest, opts ...grpc.CallOption) (*DeleteSetAsideResponse, error)
 	GetOperation(ctx context.Context, in *GetOperationRequest, opts ...grpc.CallOption) (*GetOperationResponse, error)
 	CancelOperation(ctx context.Context, in *CancelOperationRequest, opts ...grpc.CallOption) (*CancelOperationResponse, error)
 	ListOperations(ctx context.Context, in *ListOperationsRequest, opts ...grpc.CallOption) (*ListOperationsResponse, error)
@@ -533,6 +535,16 @@ func (c *adminServiceClient) RecoverPartition(ctx context.Context, in *RecoverPa
 	return out, nil
 }
 
+func (c *adminServiceClient) DeleteSetAside(ctx context.Context, in *DeleteSetAsideRequest, opts ...grpc.CallOption) (*DeleteSetAsideResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteSetAsideResponse)
+	err := c.cc.Invoke(ctx, AdminService_DeleteSetAside_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) GetOperation(ctx context.Context, in *GetOperationRequest, opts ...grpc.CallOption) (*GetOperationResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetOperationResponse)
@@ -608,6 +620,7 @@ type AdminServiceServer interface {
 	MoveReplica(context.Context, *MoveReplicaRequest) (*MoveReplicaResponse, error)
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
 	RecoverPartition(context.Context, *RecoverPartitionRequest) (*RecoverPartitionResponse, error)
+	DeleteSetAside(context.Context, *DeleteSetAsideRequest) (*DeleteSetAsideResponse, error)
 	GetOperation(context.Context, *GetOperationRequest) (*GetOperationResponse, error)
 	CancelOperation(context.Context, *CancelOperationRequest) (*CancelOperationResponse, error)
 	ListOperations(context.Context, *ListOperationsRequest) (*ListOperationsResponse, error)
@@ -743,6 +756,9 @@ func (UnimplementedAdminServiceServer) TransferLeader(context.Context, *Transfer
 }
 func (UnimplementedAdminServiceServer) RecoverPartition(context.Context, *RecoverPartitionRequest) (*RecoverPartitionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RecoverPartition not implemented")
+}
+func (UnimplementedAdminServiceServer) DeleteSetAside(context.Context, *DeleteSetAsideRequest) (*DeleteSetAsideResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteSetAside not implemented")
 }
 func (UnimplementedAdminServiceServer) GetOperation(context.Context, *GetOperationRequest) (*GetOperationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetOperation not implemented")
@@ -1512,6 +1528,24 @@ func _AdminService_RecoverPartition_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_DeleteSetAside_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteSetAsideRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).DeleteSetAside(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_DeleteSetAside_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).DeleteSetAside(ctx, req.(*DeleteSetAsideRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_GetOperation_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetOperationRequest)
 	if err := dec(in); err != nil {
@@ -1736,6 +1770,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RecoverPartition",
 			Handler:    _AdminService_RecoverPartition_Handler,
+		},
+		{
+			MethodName: "DeleteSetAside",
+			Handler:    _AdminService_DeleteSetAside_Handler,
 		},
 		{
 			MethodName: "GetOperation",

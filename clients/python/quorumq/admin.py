@@ -758,6 +758,12 @@ class Admin(ServiceCalls):
         )
         return (await self._call(methods.RECOVER_PARTITION, request)).leader
 
+    async def delete_set_aside(self, node_id: int) -> list[pb.SetAsideDirectory]:
+        """Deletes the damaged data that a node has set aside, and returns the directories. It is
+        refused while the controller or any partition has no leader."""
+        request = pb.DeleteSetAsideRequest(node_id=node_id)
+        return list((await self._call(methods.DELETE_SET_ASIDE, request)).deleted)
+
     async def get_operation(
         self, operation_id: str, *, known_version: int | None = None, wait_ms: Duration = 0
     ) -> pb.Operation:

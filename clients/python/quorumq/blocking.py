@@ -134,6 +134,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     move_replica = waiting(Admin.move_replica)
     transfer_leader = waiting(Admin.transfer_leader)
     recover_partition = waiting(Admin.recover_partition)
+    delete_set_aside = waiting(Admin.delete_set_aside)
     get_operation = waiting(Admin.get_operation)
     cancel_operation = waiting(Admin.cancel_operation)
     list_operations = waiting(Admin.list_operations)

@@ -144,6 +144,15 @@ export function* nodeProblems(node, sample) {
       "If it loses its disk while the others are down, it founds a second cluster. List all nodes in its peers setting and restart it.";
     yield problem("warning", `${name} has no other node in its peers`, advice);
   }
+  if (node.salvaged_replicas) {
+    const advice = "If they have no leader, see quorumq cluster recover --all --dry-run.";
+    yield problem("critical", `${name} has replicas from a damaged disk`, advice);
+  }
+  for (const aside of node.set_aside) {
+    const found = aside.findings.length ? ` The salvage found: ${aside.findings.join("; ")}.` : "";
+    const advice = `${aside.path} holds ${size(aside.size_bytes)} (${aside.reason}).${found} Delete it with quorumq cluster delete-set-aside ${node.node_id}.`;
+    yield problem("warning", `${name} has set damaged data aside`, advice);
+  }
   if (node.connection_trouble || silent) {
     const cause = node.connection_trouble || silent?.message;
     const advice = `Check that it runs and can be reached at ${node.peer_endpoint} (${cause}).`;
