@@ -293,11 +293,11 @@ class _RecordCheck:
         if content.ByteSize():  # Plain records have nothing else.
             yield _step_us(text)
             refuse_unknown(content, "of a record", len(text))
+            yield _step_us(text)
             if content.headers and self.limits.checks_headers:
                 self.header_count += len(content.headers)
                 _check_header_count(self.header_count)
-                _check_headers(content, opaque, text)
-                yield len(content.headers)
+                yield from _check_headers(content, opaque, text)
             dedup_ids = self._check_features(content, opaque, has_protocol_data)
         if dedup_ids or self.dedup_ids:
             self.dedup_ids += [b""] * (self.count - len(self.dedup_ids))
@@ -518,7 +518,9 @@ def _check_keys(opaque: Opaque, first_place: int) -> None:
             raise _malformed(f"record {place} has no key, which a compacted topic requires")
 
 
-def _check_headers(content: wire.MergedRecords, opaque: Opaque, text: bytes | memoryview) -> None:
+def _check_headers(
+    content: wire.MergedRecords, opaque: Opaque, text: bytes | memoryview
+) -> Steps[None]:
     """Of all records at once. They are written anew first: then each header has one name or none,
     and one with two cannot make up for one without. To ask each in Python takes twice as long."""
     count = len(content.headers)
@@ -529,17 +531,19 @@ def _check_headers(content: wire.MergedRecords, opaque: Opaque, text: bytes | me
                 if found > HEADERS_MAX:
                     raise _malformed(f"a record has {found} headers, {HEADERS_MAX} are allowed")
     single = parse(wire.SingleHeaders, content.SerializeToString())
+    yield _step_us(text)
     data = single.SerializeToString()
     merged = parse(wire.MergedHeaderList, data).headers
     merged.ClearField("value")
     refuse_unknown(merged, "of a header", len(data))
+    yield _step_us(text) + count
     names = merged.name[:]
     if len(names) != count:
         raise _malformed("a header has no name: give it one, or leave it out")
     _check_text(names, HEADER_NAME_BYTES_MAX, "header name")
     if max(merged.type, default=0) > _HEADER_TYPE_MAX:
         raise _not_enabled(f"header_type_{max(merged.type)}", "a header's type is not known")
-    if RESERVED_PREFIX.encode() in bytes(text):
+    if len(text) > QUICK_BYTES or RESERVED_PREFIX.encode() in bytes(text):
         for name in names:
             if name.startswith(RESERVED_PREFIX):
                 raise _malformed(

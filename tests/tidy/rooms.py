@@ -354,6 +354,12 @@ ROOMS = (
         ("bench", "quorumq"),
         (*GRPC, "click", "confluent_kafka", "pika", "rocksdict", "uvloop"),
     ),
+    Room(
+        "worst input",
+        ("bench.worst_input",),
+        ("bench", "quorumq"),
+        (*GRPC, "aiohttp", "click", "cramjam", "google_crc32c", "kafka", "uvloop", "zstandard"),
+    ),
     Room("counts", ("bench.counts",), ("bench", "quorumq"), (*GRPC, "aio_pika", "click", "uvloop")),
     Room("checkers", ("jepsen.checkers",), ("jepsen.checkers", "jepsen.history"), pure=True),
     Room(

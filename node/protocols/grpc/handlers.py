@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,7 @@ from node.api.schedules import ScheduleApi
 from node.api.security import SecurityApi
 from node.api.transactions import TransactionApi
 from node.auth.credentials import Credentials, parse_authorization
+from node.auth.options import AuthMode
 from node.protocols.grpc.ending import end_call
 from node.protocols.grpc.origins import OriginOf
 from node.rpc import backup_methods
@@ -43,7 +45,19 @@ def grpc_handlers(api: BrokerApi, origin_of: OriginOf, client_of: ClientOf) -> d
     table += _security(api.security) + _transactions(api.transactions) + _backup(api.backup)
     table += _schedules(api.schedules)
     context_of = partial(_context, origin_of, client_of)
-    return {method.path: _handler(method, function, context_of) for method, function in table}
+    handlers = {method.path: _handler(method, function, context_of) for method, function in table}
+    if api.callers.auth_mode is not AuthMode.REQUIRED:
+        return handlers
+
+    async def screen(operation: str, call: _GrpcContext) -> None:
+        """Keeps unknown callers from making the node buffer and decode their requests."""
+        if not client_of(call).user:
+            await api.callers.authenticate(operation, context_of(call))
+
+    return {
+        path: replace(handler, screen=partial(screen, path.rpartition("/")[2]))
+        for path, handler in handlers.items()
+    }
 
 
 def _messaging(api: BrokerApi) -> _Table:
@@ -197,6 +211,7 @@ def _context(origin_of: OriginOf, client_of: ClientOf, call: _GrpcContext) -> Re
         origin=lambda: origin_of(call),
         credentials=lambda: _credentials(call),
         client=client_of(call),
+        is_call=True,
     )
 
 
