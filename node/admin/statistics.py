@@ -62,7 +62,7 @@ class _Cached:
 
 
 class AdminStatistics:
-    """Serves GetStatistics. It does no work while nobody asks."""
+    """Serves GetStatistics. It does no work unless a caller or the history asks."""
 
     def __init__(
         self,
@@ -81,6 +81,7 @@ class AdminStatistics:
         self._clock = cluster.platform.clock
         self._started_at_ms = self._clock.wall_ms()
         self._started_monotonic_ms = self._clock.monotonic_ms()
+        self._counted_changes = 0
         self._cached: _Cached | None = None
         self._renewal: asyncio.Task[None] | None = None
         cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
@@ -171,12 +172,18 @@ class AdminStatistics:
             message = "runs an older version without statistics" if is_older else str(error)
             return pb.UnreachableNode(node_id=node_id, message=message)
 
+    @property
+    def partition_changes(self) -> int:
+        return self._counters.partition_changes
+
     async def own_counters(self) -> pb.NodeStatistics:
-        for number, local in enumerate(self._router.consumed(), start=1):
-            local.store.count_deliveries()
-            if number % _QUEUES_PER_TURN == 0:
-                await asyncio.sleep(0)
         counters = self._counters
+        if (changes := counters.partition_changes) != self._counted_changes:
+            for number, local in enumerate(self._router.consumed(), start=1):
+                local.store.count_deliveries()
+                if number % _QUEUES_PER_TURN == 0:
+                    await asyncio.sleep(0)
+            self._counted_changes = changes
         return pb.NodeStatistics(
             node_id=self._cluster.node_id,
             started_at_ms=self._started_at_ms,

@@ -249,6 +249,8 @@ class NodeCounters:
     # See watch_loop.
     loop_gap_seconds: Histogram = field(default_factory=lambda: Histogram(LOOP_GAP_BOUNDS))
     loop_busy_max_seconds: float = 0.0
+    # It rises when a replica applies entries or changes its role, so statistics can skip idle ones.
+    partition_changes: int = 0
     # The keys are an operation and a status, so the routes bound their number.
     http_requests: dict[tuple[str, int], int] = field(default_factory=dict)
     http_request_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))

@@ -200,6 +200,7 @@ class PartitionStore:
                 elif type(effect) is RecordsCompacted and self.leader_term:
                     self._counters.compacted_records += effect.records
                     self._counters.compacted_bytes += effect.stored_bytes
+        self._counters.partition_changes += 1
         self._note_consumed()
         if moved:
             self._notify_listeners()
@@ -309,6 +310,7 @@ class PartitionStore:
         self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
 
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
+        self._counters.partition_changes += 1
         self.count_deliveries()
         if is_leader:
             self._continue_clocks()

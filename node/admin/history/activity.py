@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 
 from node.admin.history.points import UNKNOWN
-from node.metadata.partition_router import PartitionRouter
+from node.admin.statistics import AdminStatistics
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -25,22 +25,17 @@ class ActivityMeter:
     Each member keeps its own last reading, so any node can take the recording over without a gap.
     """
 
-    def __init__(
-        self, router: PartitionRouter, read_counters: Callable[[], Awaitable[pb.NodeStatistics]]
-    ) -> None:
-        self._router = router
-        self._read_counters = read_counters
+    def __init__(self, statistics: AdminStatistics) -> None:
+        self._statistics = statistics
         self._reading = pb.NodeStatistics()
         self._slot = -1
         self._activity = own.MemberActivity()
 
     async def read(self, request: own.HistorySlots) -> own.MemberActivity:
-        now = await self._read_counters()
+        now = await self._statistics.own_counters()
         if request.slots[0] != self._slot:
             self._activity = _difference(now, self._reading)
-            self._activity.progress = sum(
-                1 + local.store.machine.applied_index for local in self._router.led()
-            )
+            self._activity.progress = self._statistics.partition_changes
             self._slot, self._reading = request.slots[0], now
         return self._activity
 

@@ -42,7 +42,7 @@ class HistoryRecorder:
         self._catalog = router.catalog
         self._statistics = statistics
         self._store = store
-        self._activity = ActivityMeter(router, statistics.own_counters)
+        self._activity = ActivityMeter(statistics)
         self._backlogs: BacklogMeter | None = None
         self._recorded_slot = 0
         cluster.calls.serve(_ACTIVITY, self._activity.read)
