@@ -25,6 +25,7 @@ from node.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.observability.counters import NodeCounters
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, refused_of
+from node.rpc.produce_request import ReceivedProduce
 from quorumq.channel import CallFailed
 from quorumq.v1.security_pb2 import CreateTokenResponse
 
@@ -125,6 +126,13 @@ class Admission:
         except RequestRefused as refused:
             self._audit.denial(ticket.operation, context.principal, ticket.origin.host, refused)
             raise
+
+    async def authorize_replies(self, ticket: Ticket, received: ReceivedProduce) -> None:
+        """Applies `reply_rule` to a batch of any size."""
+        for number, rule in enumerate(self.reply_rule.parts(received)):
+            if number:
+                await asyncio.sleep(0)
+            await self.authorize(ticket, received, rule)
 
     def query(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
         """Returns an API call that admits a request and then passes it to a service."""

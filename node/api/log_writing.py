@@ -120,7 +120,7 @@ class LogWritingApi:
             received = ReceivedProduce(request, batch)
             if context.authorizer is not None:
                 await self._admission.authorize(ticket, request, _PRODUCE)
-                await self._admission.authorize(ticket, received, self._admission.reply_rule)
+                await self._admission.authorize_replies(ticket, received)
             transaction = None if sequence is None else sequence.transaction
             if sequence is not None:
                 if transaction is None:

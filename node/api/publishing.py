@@ -48,7 +48,6 @@ class PublishApi:
         self._quotas = admission.quotas
         self._usage = usage
         self._rules = _PRODUCE, ownership.identity_rule
-        self._reply_rule = admission.reply_rule
 
     async def publish(
         self, received: ReceivedProduce, context: RequestContext
@@ -96,7 +95,7 @@ class PublishApi:
         if ticket.context.authorizer is not None:
             await self._service.check_size(received.batch or b"", BYTES_LIMIT)
             with AS_REFUSALS:
-                await self._admission.authorize(ticket, received, self._reply_rule)
+                await self._admission.authorize_replies(ticket, received)
         self._usage.check(ticket.context.qualify(received.request.topic))
 
     async def _paced(
@@ -129,7 +128,6 @@ class PublisherApi:
         self._admission = admission
         self._quotas = admission.quotas
         self._usage = usage
-        self._reply_rule = admission.reply_rule
 
     async def publish(
         self,
@@ -158,7 +156,7 @@ class PublisherApi:
         self._quotas.check(ticket.context.principal, Traffic.PRODUCE)
         self._quotas.charge(ticket.context.principal, Traffic.PRODUCE, _size(received))
         await self._admission.authorize(ticket, received.request, _PRODUCE)
-        await self._admission.authorize(ticket, received, self._reply_rule)
+        await self._admission.authorize_replies(ticket, received)
 
 
 def _send_counted(

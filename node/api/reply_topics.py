@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 
 from google.protobuf.message import DecodeError
@@ -24,12 +25,12 @@ from node.api.destination_directory import (
     literal_start,
 )
 from node.api.records import WireProtocol
-from node.api.rules import denied
+from node.api.rules import Rule, denied
 from node.auth.permissions import Action, Permission
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects.model import QUEUE_KIND
 from node.metadata.topics.model import is_topic_name, namespace_of
-from node.metadata.topics.names import escape
+from node.metadata.topics.names import NAME_BYTES_MAX, escape
 from node.queues.replicated.directory import QueueDirectory
 from node.queues.transient.directory import REPLY_PREFIX, TransientDirectory
 from node.records.batches import batch_of
@@ -45,7 +46,9 @@ from quorumq.v1.records_pb2 import Header, Record
 
 _REPLY_TO = b"reply-to"
 _JMS_REPLY_TO = b"JMSReplyTo"  # See node/filters/jms_fields.py.
-_JMS_NAMES_MAX = 5_000  # of one batch
+REPLY_NAMES_MAX = 500  # that one rule resolves
+_ADDRESSES_PER_PART = 20
+_LENGTH_MAX = 4 * NAME_BYTES_MAX  # A longer text names nothing.
 _JMS_PREFIX = re.compile(r"(?:queue|topic)://|/(?:queue|topic)/")
 _JMS_SYNTAX = re.compile(rf"[,?\s\x00-\x20]|{_JMS_PREFIX.pattern}")
 # Java removes the characters up to the space from a name, and Python all white space.
@@ -79,8 +82,18 @@ class ReplyRule:
     def __call__(
         self, received: ReceivedProduce, context: RequestContext
     ) -> tuple[Permission, ...]:
-        if not (addresses := _reply_addresses(bytes(received.batch or b""))):
-            return ()
+        """Is the rule for a batch of one record. Larger batches are checked in `parts`."""
+        return self._check(_reply_addresses(bytes(received.batch or b"")), received, context)
+
+    def parts(self, received: ReceivedProduce) -> Iterator[Rule]:
+        """Yields rules that together cover a batch, and that each take a bounded time."""
+        addresses = _reply_addresses(bytes(received.batch or b""))
+        for first in range(0, len(addresses), _ADDRESSES_PER_PART):
+            yield partial(self._check, addresses[first : first + _ADDRESSES_PER_PART])
+
+    def _check(
+        self, addresses: list[str], received: ReceivedProduce, context: RequestContext
+    ) -> tuple[Permission, ...]:
         # An AMQP or SQS responder resolves the address in the namespace of the request's queue.
         target = namespace_of(context.qualify(received.request.topic)) or context.namespace
         for address, name in _readings(addresses):
@@ -184,20 +197,22 @@ def _readings(addresses: list[str]) -> Iterator[tuple[str, str]]:
 
     For them it is a list, and each hop may remove blanks, a prefix or the options from a member.
     """
-    left = _JMS_NAMES_MAX
+    left = REPLY_NAMES_MAX
     for address in addresses:
-        yield address, address
-        for member in address.split(",", left) if _JMS_SYNTAX.search(address) else ():
-            name = member.partition("?")[0]
-            while True:
-                if (left := left - 1) < 0:
-                    text = f"the reply addresses list more than {_JMS_NAMES_MAX} destinations"
-                    raise RequestRefused("BATCH_TOO_LARGE", text)
-                name = name.strip(_BLANKS)
+        for name in _names_in(address):
+            if (left := left - 1 - len(name) // _LENGTH_MAX) < 0:
+                text = f"the reply addresses stand for more than {REPLY_NAMES_MAX} destinations"
+                raise RequestRefused("BATCH_TOO_LARGE", text)
+            if len(name) <= _LENGTH_MAX:
                 yield address, name
-                if (prefix := _JMS_PREFIX.match(name)) is None:
-                    break
-                name = name[prefix.end() :]
+
+
+def _names_in(address: str) -> Iterator[str]:
+    yield address
+    for member in address.split(",", REPLY_NAMES_MAX) if _JMS_SYNTAX.search(address) else ():
+        yield (name := member.partition("?")[0].strip(_BLANKS))
+        while prefix := _JMS_PREFIX.match(name):
+            yield (name := name[prefix.end() :].strip(_BLANKS))
 
 
 def _reply_addresses(batch: bytes) -> list[str]:
@@ -244,9 +259,3 @@ def _amqp_property(data: bytes) -> bytes:
         if data[1] & flag:
             at += prefix_size + fixed_size + int.from_bytes(data[at : at + prefix_size])
     return data[at + 1 : at + 1 + int.from_bytes(data[at : at + 1])]
-
-
-def reply_topic_rule(
-    catalog: TopicCatalog, received: ReceivedProduce, context: RequestContext
-) -> tuple[Permission, ...]:
-    return ReplyRule(catalog)(received, context)

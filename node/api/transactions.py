@@ -73,7 +73,6 @@ class TransactionApi:
         self._resolve_acks = resolve_acks
         self._admission = admission
         self._usage = usage
-        self._reply_rule = admission.reply_rule
         # These are the idle sessions of buffered transactions, each with its last number.
         self._sessions: list[tuple[str, int]] = []
         self.fenced = FencedTransactionApi(service.fenced, admission)
@@ -214,10 +213,10 @@ class TransactionApi:
             if context.authorizer is not None:
                 admission.quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
                 received = ReceivedProduce(wire.ProduceRequest(topic=records.topic), batch)
-                await admission.authorize(ticket, received, self._reply_rule)
+                await admission.authorize_replies(ticket, received)
         for acks in step.acks:
             rule = await self._resolve_acks(acks, context)
-            await admission.authorize(ticket, acks, rule, self._reply_rule.of_settlements)
+            await admission.authorize(ticket, acks, rule, admission.reply_rule.of_settlements)
         for positions in step.positions:
             await admission.authorize(ticket, positions, _CONSUME)
 
