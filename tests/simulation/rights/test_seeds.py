@@ -1,0 +1,74 @@
+"""Runs seeds of the rights simulation, and shows that it finds planted defects."""
+
+from dataclasses import replace
+
+import pytest
+
+from node.api import admission, destinations, reply_topics
+from node.api.context import RequestContext
+from node.api.rules import denied
+from node.auth.authorizer import Authorizer
+from node.consume.queue import coverage
+from node.protocols.redis.table import COMMANDS
+from tests.simulation.rights.protocols import PROTOCOLS, redis
+from tests.simulation.rights.run import run_seed
+from tests.tiers import tiered
+
+_allows = Authorizer.allows
+# Each defect has the attribute that it replaces, the protocol to use, and the rule that must break.
+DEFECTS = {
+    "filters are ignored": (coverage, "is_excluded", lambda *_: False, "redis", "shows LOG-US"),
+    "listings are not filtered": (
+        RequestContext,
+        "may_list",
+        lambda *_: True,
+        "http",
+        "shows sigma",
+    ),
+    "wildcards pass as reply addresses": (
+        *(reply_topics, "is_pattern", lambda _: False),
+        *("stomp", "changes what it may not"),
+    ),
+    "only existing reply addresses are denied": (
+        *(reply_topics.ReplyRule, "_is_near", lambda *_: False),
+        *("amqp", "reveals that a name exists"),
+    ),
+    "a denial names the resolved topic": (
+        *(admission, "missing_right", lambda _context, right: denied(str(right))),
+        *("amqp", "reveals that a name exists"),
+    ),
+    "a wildcard subscribes to its own start": (
+        *(destinations, "with_further_word", lambda pattern: pattern),
+        *("openwire", "changes what it may not"),
+    ),
+    "revocations spare running calls": (
+        *(admission.Admission, "_revocation", lambda *_: None),
+        *("amqp", "a revocation shows"),
+    ),
+    "a right on a subscription is not enough": (
+        Authorizer,
+        "allows",
+        lambda self, who, right: _allows(self, who, replace(right, subscription=None)),
+        *("sqs", "cannot read with the right"),
+    ),
+}
+
+
+@pytest.mark.parametrize("number", tiered(range(100), longer=3))
+def test_a_restricted_user_gets_what_it_is_granted_and_nothing_else(number):
+    report = run_seed(number)
+    assert report.failure() == ""
+    assert all(report.facts[f"equal answers of {protocol}"] for protocol in PROTOCOLS)
+
+
+@pytest.mark.parametrize("defect", tiered(DEFECTS, quick=0, longer=1))
+def test_a_planted_defect_is_found(defect, monkeypatch):
+    *replacement, protocol, rule = DEFECTS[defect]
+    monkeypatch.setattr(*replacement)
+    reports = (run_seed(seed, commands=30, protocols=(protocol,)) for seed in range(0, 150, 5))
+    assert any(rule in report.failure() for report in reports)
+
+
+def test_every_redis_command_with_a_key_has_a_template():
+    keyed = {name for name, command in COMMANDS.items() if command.keys != (0, 0)}
+    assert keyed - {word.encode() for word in redis.TEMPLATES.replace(";", " ").split()} == set()
