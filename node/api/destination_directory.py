@@ -49,7 +49,11 @@ def with_further_word(pattern: str) -> str:
 
 def matches(pattern: str, name: str) -> bool:
     """Dots separate words. `*` matches one word, and `>` the rest of the name, even if empty."""
-    wanted, words = pattern.split("."), name.split(".")
+    return _has_words(pattern.split("."), name)
+
+
+def _has_words(wanted: list[str], name: str) -> bool:
+    words = name.split(".")
     for place, word in enumerate(wanted):
         if word == ">":
             return True
@@ -130,6 +134,11 @@ class DestinationDirectory:
         """Changes with the topics and replicated queues, but not with the exclusive ones."""
         catalog = self._catalog
         return catalog.numbers.next_topic, catalog.topic_count, catalog.subscription_changes
+
+    @property
+    def search_us(self) -> int:
+        """Returns the cost of matching one pattern against all names."""
+        return 10 + self._catalog.topic_count
 
     @property
     def last_topic_number(self) -> int:
@@ -235,11 +244,11 @@ class DestinationDirectory:
 
 def _matching(names: list[str], pattern: str) -> Iterator[str]:
     """Looks only at the sorted names that begin like the pattern."""
-    start = literal_start(pattern).removesuffix(".")
+    start, wanted = literal_start(pattern).removesuffix("."), pattern.split(".")
     for place in range(bisect_left(names, start), len(names)):
         if not names[place].startswith(start):
             return
-        if matches(pattern, names[place]):
+        if _has_words(wanted, names[place]):
             yield names[place]
 
 

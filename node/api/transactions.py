@@ -52,6 +52,8 @@ _RETRY_S = 0.05
 AckResolver = Callable[[AckRequest, Call], Awaitable[Rule]]
 _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
 
+_CHECKED_AT_ONCE = 250  # A message with a reply address has to be parsed.
+
 
 class TransactionApi:
     """Offers each RPC of transactions.proto as `await api.transactions.rpc_name(request, context)`.
@@ -127,7 +129,10 @@ class TransactionApi:
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
-            publisher.check(messages)
+            for first in range(0, len(messages), _CHECKED_AT_ONCE):
+                if first:
+                    await asyncio.sleep(0)
+                publisher.check(messages[first : first + _CHECKED_AT_ONCE])
             await self._commit_once(ticket, messages, (), acks, session)
 
     def new_creating_session(self) -> str:

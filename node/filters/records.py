@@ -7,7 +7,19 @@ from collections.abc import Callable
 from node.filters.cel import record_filter
 from node.filters.jms_fields import selector_lookup
 from node.filters.selector import compile_selector
+from node.records.steps import Steps
 from quorumq.v1 import records_pb2 as pb
+
+
+def predicate_steps(cel_filter: str, selector: str, record: pb.Record) -> Steps[bool]:
+    """Does what `record_predicate` does for one record, and reports its work."""
+    if cel_filter and not (yield from record_filter(cel_filter).steps(record)):
+        return False
+    if not selector:
+        return True
+    is_selected = compile_selector(selector).selects(values := selector_lookup(record))
+    yield values.spent_us
+    return is_selected
 
 
 def record_predicate(cel_filter: str, selector: str) -> Callable[[pb.Record], bool] | None:
@@ -15,7 +27,7 @@ def record_predicate(cel_filter: str, selector: str) -> Callable[[pb.Record], bo
     passes = record_filter(cel_filter) if cel_filter else None
     if not selector:
         return passes
-    matches = compile_selector(selector).matches
+    matches = compile_selector(selector).selects
     if passes is None:
         return lambda record: matches(selector_lookup(record))
     return lambda record: passes(record) and matches(selector_lookup(record))

@@ -16,6 +16,8 @@ from node.partition.queue_rows import Waiting
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import records_pb2
 
+_SELECTORS_US_MAX = 20_000
+
 
 @dataclass(frozen=True, slots=True)
 class Subject:
@@ -111,7 +113,7 @@ def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait
         )
     elif session is None:
         return
-    elif owner is not None and not _selects(owner, subject):
+    elif owner is not None and not any(_selecting([owner], subject)):
         text = f"Its message group belongs to session {session.session_id}, which skips it."
     elif owner is None or not owner.records_left:
         state = "is not connected or pulling" if owner is None else "has no room for it"
@@ -121,18 +123,20 @@ def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait
     yield pb.TraceWait(reason=pb.WAIT_REASON_GROUP_BUSY, message=text)
 
 
-def _selects(consumer: AttachedConsumer, subject: Subject) -> bool:
-    if not consumer.selector:
-        return True
-    lookup = selector_lookup(subject.record, subject.row.history.delivery_count + 1)
-    return compile_selector(consumer.selector).matches(lookup)
+def _selecting(consumers: list[AttachedConsumer], subject: Subject) -> Iterator[AttachedConsumer]:
+    """Yields those that select the record. Beyond a bound on the work, all are assumed to."""
+    values = selector_lookup(subject.record, subject.row.history.delivery_count + 1)
+    for one in consumers:
+        is_assumed = not one.selector or values.spent_us > _SELECTORS_US_MAX
+        if is_assumed or compile_selector(one.selector).selects(values):
+            yield one
 
 
 def _consumer_waits(
     subject: Subject, settings: QueueSettings, leader: QueueLeader, *, is_ready: bool
 ) -> Iterator[pb.TraceWait]:
     consumers = [consumer for consumer in leader.consumers if consumer.detached is None]
-    connected, consumers = consumers, [one for one in consumers if _selects(one, subject)]
+    connected, consumers = consumers, [*_selecting(consumers, subject)]
     # A long poll is only a watcher until there are ready records, and would take this one if it
     # were ready. Likewise, credit comes to a partition only for ready records.
     if connected and not consumers:

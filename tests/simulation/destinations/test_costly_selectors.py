@@ -17,6 +17,7 @@ MESSAGES = 8
         ("/queue/q", {}),
         ("/queue/q", {"browser": "true"}),
         ("/topic/t", {}),
+        ("/topic/t", {"activemq": {"subscriptionName": "durable"}}),
         ("/temp-queue/q", {}),
         ("/temp-queue/q", {"browser": "true"}),
         ("/temp-topic/t", {}),
@@ -28,7 +29,6 @@ def test_the_loop_runs_between_costly_evaluations(destination, options, monkeypa
     def counted(self, values):
         if values["a"] is not None:
             if not pending:
-                # A budget may be refilled in the iteration in which it has just been used.
                 asyncio.get_running_loop().call_soon(pending.clear)
             pending.append(self)
             counts.append(len(pending))
@@ -48,4 +48,4 @@ def test_the_loop_runs_between_costly_evaluations(destination, options, monkeypa
     monkeypatch.setattr(Selector, "selects", counted)
     simulate(scenario)
     assert len(counts) >= MESSAGES
-    assert max(counts) <= 2
+    assert max(counts) <= 2  # A budget may be refilled in the iteration that has just used it.

@@ -13,8 +13,8 @@ from node.consume.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.consume.queue.scheduling.expiry import declared_expiries_ms
 from node.consume.queue.scheduling.tenant_fairness import tenants_of
 from node.filters.cel import record_filter
-from node.filters.records import record_predicate
-from node.filters.selector import compile_selector
+from node.filters.jms_fields import selector_lookup
+from node.filters.selector import Selector, compile_selector, compiling_us
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at, offsets_of, run_bits
@@ -84,6 +84,7 @@ class Classifier:
         self._reader = reader
         self._settings = settings
         self._defers = reader.store.machine.machine_version >= features.PROMOTION
+        self._selector: Selector | None = None
         self._scanned_to = 0
         # This is the offset, the filter and the progress of a record that is still undecided.
         self._deciding: tuple[tuple[int, str], Steps[bool]] | None = None
@@ -236,14 +237,15 @@ class Classifier:
             wanted = matches >> first & run_bits(0, count)
         if wanted and settings.filter:
             wanted, count = self._apply_filter(stored, first, wanted, count)
-        if wanted and (is_wanted := record_predicate("", settings.selector)):
-            records = reader.records(stored)
-            cost_us = _HEADERS_US + compile_selector(settings.selector).cost_us
-            has_time = reader.budget.time_slice()
+        if wanted and settings.selector:
+            records, has_time = reader.records(stored), reader.budget.time_slice()
+            if self._selector is None or self._selector.text != settings.selector:
+                self._selector = compile_selector(settings.selector)
+                reader.budget.spend(compiling_us(settings.selector))
             for place in offsets_of(0, wanted):
-                if not is_wanted(records[first + place]):
+                if not self._selector.selects(values := selector_lookup(records[first + place])):
                     wanted ^= 1 << place
-                reader.budget.spend(cost_us)
+                reader.budget.spend(values.spent_us)
                 if not has_time():
                     return wanted & run_bits(0, place + 1), place + 1
         return wanted, count

@@ -6,6 +6,7 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
+from zlib import crc32
 
 from node.consume.queue.scheduling.backlog import BacklogIndex
 from node.consume.queue.scheduling.batch_reader import BatchReader
@@ -13,7 +14,7 @@ from node.consume.queue.scheduling.budget import ROW_US
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.ready_bytes import ReadyBytes, UnstableBytes
 from node.consume.queue.scheduling.ready_rows import ReadyRows
-from node.filters.records import record_predicate
+from node.filters.records import predicate_steps
 from node.filters.subjects import matches_subject
 from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.partition.commands import Append, Appended, SequenceRules
@@ -24,6 +25,7 @@ from node.produce.overflow import Overflow, records_in
 from node.records.ingest import FEATURES
 from node.replica.store import PartitionStore
 
+_SEARCHES_MAX = 4  # Producers, transactions and dead letters offer their appends separately.
 _CONDITIONAL = FEATURES["delay"] | FEATURES["ttl"]
 
 
@@ -34,6 +36,14 @@ class _Admitted(NamedTuple):
     body_bytes: int
     is_exact: bool  # all of these records will be ready
     dedup_ids: frozenset[bytes]  # of an append that has several
+
+
+class _Search(NamedTuple):
+    """Collects the records of a batch that will be ready."""
+
+    settings: QueueSettings
+    steps: Iterator[int]
+    places: list[int]
 
 
 class LengthLimit:
@@ -51,6 +61,7 @@ class LengthLimit:
         self._bytes = ReadyBytes(queue, reader)
         self._unstable = UnstableBytes(reader)
         self._admitted: deque[_Admitted] = deque()  # appends that are not applied yet
+        self._searches: dict[tuple[int, int], _Search] = {}  # by a batch's size and checksum
 
     def sync_from_state(self, backlog: BacklogIndex, rules: QueueRules) -> bool:
         """Returns whether `evict` and `admit` may be called."""
@@ -156,7 +167,8 @@ class LengthLimit:
         if overflow is not None and append.dedup_ids:
             return Overflow(1, 0)  # Nothing is refused yet: the sender offers each run by itself.
         if overflow is not None and not is_plain:
-            places = self._ready_places(append, settings)
+            if (places := self._ready_places(append, settings)) is None:
+                return False
             sizes = [sizes[place] for place in places]
             overflow = _among(self._overflow(sizes, rules, waiting), places)
         if overflow is not None:
@@ -186,21 +198,22 @@ class LengthLimit:
             return False
         return backlog.is_current(now_ms) and all(one.is_exact for one in self._admitted)
 
-    def _ready_places(self, append: Append, settings: QueueSettings) -> list[int]:
-        """Returns the places of the records that will be ready when they are stored."""
-        now_ms, reader = append.stamp.wall_time_ms, self._reader
-        pattern, places = settings.subject_filter, list[int]()
-        is_wanted = record_predicate(settings.filter, settings.selector)
-        reader.budget.spend(ROW_US * append.record_count)
-        for place, record in enumerate(records_in(append)):
-            if (
-                (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
-                and not 0 < record.expires_at_ms <= now_ms
-                and (not pattern or matches_subject(pattern, record.subject))
-                and (is_wanted is None or is_wanted(record))
-            ):
-                places.append(place)
-        return places
+    def _ready_places(self, append: Append, settings: QueueSettings) -> list[int] | None:
+        """Returns the places of the records that will be ready when they are stored, or None if
+        the time slice has ended first. The next call for the same batch continues."""
+        key, budget = (len(append.batch), crc32(append.batch)), self._reader.budget
+        if (search := self._searches.pop(key, None)) is None or search.settings != settings:
+            places = list[int]()
+            search = _Search(settings, _find_ready(append, settings, places), places)
+        if len(self._searches) >= _SEARCHES_MAX:
+            del self._searches[next(iter(self._searches))]
+        self._searches[key], has_time = search, budget.time_slice()
+        for cost_us in search.steps:
+            budget.spend(cost_us)
+            if not has_time():
+                return None
+        del self._searches[key]
+        return search.places
 
     def _overflow(self, sizes: Sequence[int], rules: QueueRules, waiting: int) -> Overflow | None:
         room = sys.maxsize if rules.length_max is None else rules.length_max - waiting
@@ -220,6 +233,19 @@ class LengthLimit:
         if fitting == len(sizes):
             return None
         return Overflow(fitting, 0 if fitting else refused)
+
+
+def _find_ready(append: Append, settings: QueueSettings, places: list[int]) -> Iterator[int]:
+    now_ms, pattern = append.stamp.wall_time_ms, settings.subject_filter
+    for place, record in enumerate(records_in(append)):
+        if (
+            (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
+            and not 0 < record.expires_at_ms <= now_ms
+            and (not pattern or matches_subject(pattern, record.subject))
+            and (yield from predicate_steps(settings.filter, settings.selector, record))
+        ):
+            places.append(place)
+        yield ROW_US
 
 
 def _among(overflow: Overflow | None, places: Sequence[int]) -> Overflow | None:

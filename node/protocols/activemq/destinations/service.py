@@ -23,7 +23,7 @@ class Destinations:
     def __init__(self, node: ServerParts, tasks: TaskGroup) -> None:
         self._api = node.api
         self._tasks = tasks
-        self._targets = SendTargets(node.api.destinations)
+        self._targets = SendTargets(node.api.destinations, node.api.work)
         self._budget = TransactionBudget()
         self._watches: WeakValueDictionary[str, TemporaryWatch] = WeakValueDictionary()
 

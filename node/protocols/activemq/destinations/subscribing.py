@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from node.api.destination_directory import (
     subscriber_of,
 )
 from node.api.destinations import NamedQueue, Topic, dead_letters
+from node.api.work import Steps
 from node.auth.permissions import Action
 from node.filters.selector import Selector
 from node.protocols.activemq.destinations.browsing import (
@@ -83,7 +85,7 @@ class Subscribing:
     async def open(self, temporaries: OwnTemporaries) -> None:
         await self._parts.patiently(self._create)
         if self._options.is_browser and not any(one.is_topic for one in self._members):
-            self._browse(temporaries)
+            self._browse(await self._wanted(), temporaries)
             return
         self._last_old_topic = self._directory.last_topic_number
         for member in self._members:
@@ -111,9 +113,20 @@ class Subscribing:
 
     # --- what to read ----------------------------------------------------------------------------
 
-    def _wanted(self) -> dict[str, _Wanted]:
-        found = self._of_durable(self._durable) if self._durable else self._of_members()
+    async def _wanted(self) -> dict[str, _Wanted]:
+        """All consumers with patterns search again after a change, so they take turns."""
+        return await self._parts.api.work.run(self._search())
+
+    def _search(self) -> Steps[dict[str, _Wanted]]:
         wanted: dict[str, _Wanted] = {}
+        for member in self._members:
+            if member.is_pattern:
+                yield self._directory.search_us
+            found = self._of_durable(self._durable, member) if self._durable else self._of(member)
+            self._add_allowed(wanted, found)
+        return wanted
+
+    def _add_allowed(self, wanted: dict[str, _Wanted], found: Iterator[_Wanted]) -> None:
         context = self._parts.new_context()
         for one in found:
             if isinstance(storage := one.storage, NamedQueue):
@@ -125,14 +138,13 @@ class Subscribing:
         if len(wanted) > FEEDS_MAX:
             text = f"a consumer may read {FEEDS_MAX} destinations, but {len(wanted)} match"
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
-        return wanted
 
-    def _of_durable(self, durable: Subscriber) -> Iterator[_Wanted]:
+    def _of_durable(self, durable: Subscriber, member: Destination) -> Iterator[_Wanted]:
         namespace = self._parts.namespace
         if (own := self._directory.queue(namespace, durable.name)) is None:
             raise _deleted(durable.name)
         queues = (
-            self._directory.members(namespace, durable)
+            self._directory.members(namespace, replace(durable, topics=(member.name,)))
             if durable.has_members
             else {durable.topics[0]: own}
         )
@@ -140,23 +152,22 @@ class Subscribing:
             if queue is not None:
                 yield _Wanted(queue, Destination(Kind.TOPIC, name), name in durable.topics)
 
-    def _of_members(self) -> Iterator[_Wanted]:
+    def _of(self, member: Destination) -> Iterator[_Wanted]:
         namespace, directory = self._parts.namespace, self._directory
-        for member in self._members:
-            if member.kind is Kind.TOPIC and member.is_pattern:
-                for name, topic in directory.topics(namespace, member.name):
-                    yield _Wanted(topic, Destination(Kind.TOPIC, name), False)
-            elif member.kind is Kind.TOPIC:
-                if (found := directory.topic(namespace, member.name)) is None:
-                    raise _deleted(member.name)
-                yield _Wanted(found, member, True)
-            elif member.kind is Kind.QUEUE and member.is_pattern:
-                for queue in directory.queues(namespace, member.name):
-                    yield from self._of_queue(queue, is_required=False)
-            elif member.kind is Kind.QUEUE:
-                if (named := directory.queue(namespace, member.name)) is None:
-                    raise _deleted(member.name)
-                yield from self._of_queue(named, is_required=True)
+        if member.kind is Kind.TOPIC and member.is_pattern:
+            for name, topic in directory.topics(namespace, member.name):
+                yield _Wanted(topic, Destination(Kind.TOPIC, name), False)
+        elif member.kind is Kind.TOPIC:
+            if (found := directory.topic(namespace, member.name)) is None:
+                raise _deleted(member.name)
+            yield _Wanted(found, member, True)
+        elif member.kind is Kind.QUEUE and member.is_pattern:
+            for queue in directory.queues(namespace, member.name):
+                yield from self._of_queue(queue, is_required=False)
+        elif member.kind is Kind.QUEUE:
+            if (named := directory.queue(namespace, member.name)) is None:
+                raise _deleted(member.name)
+            yield from self._of_queue(named, is_required=True)
 
     def _of_queue(self, queue: NamedQueue, *, is_required: bool) -> Iterator[_Wanted]:
         destination = Destination(Kind.QUEUE, queue.name)
@@ -191,7 +202,7 @@ class Subscribing:
             self._is_following = False
 
     async def _attach_missing(self) -> None:
-        for key, wanted in self._wanted().items():
+        for key, wanted in (await self._wanted()).items():
             if key not in self._subscription.feeds and not self._subscription.is_stopped:
                 try:
                     await self._parts.patiently(partial(self._attach, wanted))
@@ -268,7 +279,7 @@ class Subscribing:
 
     # --- browsing --------------------------------------------------------------------------------
 
-    def _browse(self, temporaries: OwnTemporaries) -> None:
+    def _browse(self, found: dict[str, _Wanted], temporaries: OwnTemporaries) -> None:
         browsers = []
 
         def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
@@ -278,7 +289,7 @@ class Subscribing:
             feed.attached(browser)
             self._subscription.add_feed(key, feed)
 
-        for key, wanted in self._wanted().items():
+        for key, wanted in found.items():
             queue = wanted.storage
             assert isinstance(queue, NamedQueue)
             self._api.require_consuming(queue, self._parts.new_context())

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from node.api.context import RequestContext
 from node.api.destination_directory import DIRECT_SUFFIX, subscriber_of
 from node.api.destinations import DestinationApi, SendTarget
+from node.api.work import PacedWork, Steps, completed
 from node.auth.permissions import Action, Principal
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
@@ -49,7 +50,8 @@ class SendTargets:
     Its methods raise DestinationError and RequestRefused.
     """
 
-    def __init__(self, api: DestinationApi) -> None:
+    def __init__(self, api: DestinationApi, work: PacedWork) -> None:
+        self._work = work
         self._api = api
         self._version = 0
         # What a pattern stands for depends on the caller, who is then part of the key.
@@ -63,7 +65,10 @@ class SendTargets:
         namespace, cached = context.namespace, self._cached
         if (copies := cached.get((namespace, destination, None))) is None:
             copies = cached.get((namespace, destination, context.principal))
-        return self._find(destination, context, is_open=False) if copies is None else copies
+        if copies is None and sum(one.is_pattern for one in members_of(destination)) <= 1:
+            members = completed(self._members(destination, context))
+            return self._find(destination, members, context, is_open=False)
+        return copies
 
     async def open(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...]:
         namespace = context.namespace
@@ -72,20 +77,30 @@ class SendTargets:
         if (copies := self.known(destination, context)) is not None:
             return copies
         await self._api.catch_up(context, is_thorough=True)
-        for member in list(self._members(destination, context)):
+        for member in await self._work.run(self._members(destination, context)):
             if self._copy(namespace, member, is_open=False) is None:
                 await self._create(member, context)
         self.known(destination, context)  # This discards the results of an older catalog.
-        if (copies := self._find(destination, context, is_open=True)) is None:
+        version = self._api.version
+        members = await self._work.run(self._members(destination, context))
+        copies = self._find(destination, members, context, is_open=True)
+        if version != self._api.version:
+            self._cached.clear()
+        if copies is None:
             text = f"{destination} was deleted while it was created"
             raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
         return copies
 
     def _find(
-        self, destination: Destination, context: RequestContext, *, is_open: bool
+        self,
+        destination: Destination,
+        members: list[Destination],
+        context: RequestContext,
+        *,
+        is_open: bool,
     ) -> tuple[Copy, ...] | None:
         namespace, copies = context.namespace, []
-        for member in self._members(destination, context):
+        for member in members:
             if (copy := self._copy(namespace, member, is_open=is_open)) is None:
                 return None
             copies.append(copy)
@@ -93,20 +108,23 @@ class SendTargets:
         found = self._cached[namespace, destination, caller] = tuple(copies)
         return found
 
-    def _members(self, destination: Destination, context: RequestContext) -> Iterator[Destination]:
-        """Yields each destination once. A pattern stands for those that the caller may see."""
+    def _members(
+        self, destination: Destination, context: RequestContext
+    ) -> Steps[list[Destination]]:
+        """Returns each destination once. A pattern stands for those that the caller may see."""
         found: dict[Destination, None] = {}
         for member in members_of(destination):
             if member.is_advisory or member.name == SCHEDULER:
                 continue
             names = [member.name]
             if member.is_pattern:
+                yield self._api.directory.search_us
                 names = self._api.visible_names(member.name, context, of_topics=member.is_topic)
             found.update((Destination(member.kind, name), None) for name in names)
             if len(found) > COPIES_MAX:
                 text = f"a message may go to {COPIES_MAX} destinations"
                 raise DestinationError(Problem.RESOURCE_LIMIT, text)
-        return iter(found)
+        return list(found)
 
     def _copy(self, namespace: str, member: Destination, *, is_open: bool) -> Copy | None:
         if member.kind is Kind.TOPIC:
