@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from cluster.interfaces import EngineReader
@@ -125,28 +125,27 @@ def offset_after(store: PartitionStore, entry_id: int) -> int:
     return found
 
 
-async def offsets_of_ids(store: PartitionStore, ids: Iterable[int]) -> list[int]:
-    """Returns the offset of each id, or -1. Ids in the same batch share one search."""
-    found: list[int] = []
+async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]:
+    """Returns the offset of each id, or -1. Ids in one batch or in adjacent ones share a search."""
+    found: dict[int, int] = {}
     known: PackedRuns | range = range(0)
-    first_id = last_id = base_offset = searches = 0
-    for entry_id in ids:
+    base_offset = last_id = searches = 0
+    for entry_id in sorted(set(ids)):
         if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
             await asyncio.sleep(0)
             searches = 0
-        offset = (
-            _offset_in(store, known, base_offset, entry_id)
-            if first_id <= entry_id <= last_id
-            else -1
-        )
+        offset = _offset_in(store, known, base_offset, entry_id) if entry_id <= last_id else -1
         if offset < 0:
             searches += 1
-            if (row := store.find(offset_after(store, entry_id - 1))) is not None:
+            following = base_offset + len(known)
+            if not known or id_at(store, following) != entry_id:
+                following = offset_after(store, entry_id - 1)
+            if (row := store.find(following)) is not None:
                 known, base_offset = _searched_ids(store, row), row.base_offset
-                first_id, last_id = known[0], known[len(known) - 1]
+                last_id = known[len(known) - 1]
                 offset = _offset_in(store, known, base_offset, entry_id)
-        found.append(offset)
-    return found
+        found[entry_id] = offset
+    return [found[entry_id] for entry_id in ids]
 
 
 def _offset_in(store: PartitionStore, ids: PackedRuns | range, base: int, entry_id: int) -> int:

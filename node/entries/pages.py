@@ -20,7 +20,7 @@ from node.v1.wire_pb2 import OpaqueRecordBatch
 
 # These bound the time for which one page occupies the event loop.
 _PAGE_BYTES, _PAGE_ENTRIES, _PAGE_ROWS, _OPENED_BYTES = 1 << 20, 2_000, 250, 8 << 20
-_RECORD_COST_BYTES = 200  # Its id and its place cost as much as opening this many bytes.
+_RECORD_COST_BYTES = 30  # Parsing a record costs as much as reading this many bytes.
 
 
 def page_ids(page: EntryPage) -> Sequence[int]:
@@ -31,14 +31,14 @@ def page_at(store: PartitionStore, offsets: Iterable[int]) -> tuple[EntryPage, i
     """Returns the entries at the first of these offsets, in this order and without the removed
     ones, and the number of offsets that the page covers."""
     machine, ids, records = store.machine, list[int](), list[bytes]()
-    base_offset = next_offset = removed = done = rows = opened_bytes = size = 0
+    base_offset = next_offset = removed = done = finds = opened_bytes = size = 0
     stored: Sequence[bytes] = ()
     stored_ids: Sequence[int] = ()
+    opened: dict[int, tuple[Sequence[bytes], Sequence[int], int]] = {}  # by base offset
     for offset in offsets:
         is_open = base_offset <= offset < next_offset
-        if size >= _PAGE_BYTES or (
-            not is_open and (rows >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES)
-        ):
+        is_spent = finds >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
+        if size >= _PAGE_BYTES or (is_spent and not is_open):
             break
         done += 1
         if offset < machine.first_offset:
@@ -46,10 +46,13 @@ def page_at(store: PartitionStore, offsets: Iterable[int]) -> tuple[EntryPage, i
         if not is_open:
             if (row := store.find(offset)) is None:
                 continue
-            base_offset, next_offset = row.base_offset, row.next_offset
-            (stored, cost), stored_ids = _open(store, row), row_ids(store, row)
-            removed = machine.compacted.bits(base_offset, row.record_count)
-            rows, opened_bytes = rows + 1, opened_bytes + cost
+            base_offset, next_offset, finds = row.base_offset, row.next_offset, finds + 1
+            if base_offset not in opened:
+                stored, cost = _open(store, row)
+                removed = machine.compacted.bits(base_offset, row.record_count)
+                opened[base_offset] = stored, row_ids(store, row), removed
+                opened_bytes += cost
+            stored, stored_ids, removed = opened[base_offset]
         if not (removed and removed >> offset - base_offset & 1):
             ids.append(stored_ids[offset - base_offset])
             records.append(record := stored[offset - base_offset])

@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import islice
 
 from cluster.api import NotLeader
 from node.consume.queue.leader.queue_leader import QueueLeader
@@ -30,7 +31,9 @@ STEP_ENTRIES_MAX = 2_000  # of one log entry, except for new entries, which are 
 _Step = pb.GroupStep
 _Queued = tuple[pb.GroupStep, asyncio.Future[pb.StepResult]]
 _COMMAND_STEPS_MAX = 500
+_FEW_RUNS = 16
 _REFRESH_S = 0.25
+_CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
 _MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
 
 
@@ -71,22 +74,42 @@ class StepProposer:
 
     def _next_batch(self) -> list[_Queued]:
         batch: list[_Queued] = []
-        share, queues = 0.0, len(self._local.store.machine.queues)
+        share = 0.0
         while self._queued and len(batch) < _COMMAND_STEPS_MAX and share < 1:
             step, future = queued = self._queued.popleft()
             if not future.done():
                 batch.append(queued)
-                share += (step.count + len(step.entries.ms)) / entries_max(step, queues)
+                share += self._share(step)
                 if _sets_last_id(step):  # Later reads need a window at the new position.
                     break
         return batch
+
+    def _share(self, step: pb.GroupStep) -> float:
+        """Returns which part of the work of one log entry the step takes."""
+        group, entries = self._leader.queue.group, step.entries
+        count = step.count + len(entries.ms)
+        if step.kind == _Step.KIND_ACK and count > _FEW_RUNS and group is not None:
+            runs = islice(group.pending.runs(entries.ms, entries.seq), _FEW_RUNS)
+            if len(list(runs)) < _FEW_RUNS:  # Each run is removed as one slice.
+                return count / READ_ENTRIES_MAX
+        return count / entries_max(step, len(self._local.store.machine.queues))
+
+    async def _offsets(self, entries: pb.EntryColumns) -> list[int]:
+        """Searches the index only for the entries that are not pending."""
+        group, ids = self._leader.queue.group, list(ids_of(entries))
+        pending = filter(None, map(group.pending.get, ids)) if group is not None else ()
+        offsets = {entry.id: entry.offset for entry in pending}
+        others = [entry_id for entry_id in ids if entry_id not in offsets]
+        found = await index.offsets_of_ids(self._local.store, others)
+        offsets.update(zip(others, found, strict=True))
+        return [offsets[entry_id] for entry_id in ids]
 
     async def _apply(self, steps: list[pb.GroupStep]) -> tuple[pb.StepResult, ...]:
         leader, store = self._leader, self._local.store
         queue, reads = leader.queue, [s for s in steps if s.kind == _Step.KIND_READ_NEW]
         for step in steps:
             if step.force and step.entries.ms:
-                step.entries.offsets[:] = await index.offsets_of_ids(store, ids_of(step.entries))
+                step.entries.offsets[:] = await self._offsets(step.entries)
         if reads and needs_scheduler(leader):
             with suppress(TimeoutError):
                 async with asyncio.timeout(_REFRESH_S):
@@ -140,7 +163,7 @@ def entries_max(step: pb.GroupStep, queues: int) -> int:
         return READ_ENTRIES_MAX
     if step.kind == _Step.KIND_ACK_DELETE:
         return deleted_at_once(queues)
-    return STEP_ENTRIES_MAX // 2 if step.kind == _Step.KIND_AUTO_CLAIM else STEP_ENTRIES_MAX
+    return STEP_ENTRIES_MAX // 2 if step.kind in _CLAIMS else STEP_ENTRIES_MAX
 
 
 def _sets_last_id(step: pb.GroupStep) -> bool:

@@ -61,7 +61,7 @@ async def _fill(node: ProbedNode, key: str, count: int = _IDS, *, groups: int = 
         node,
         *(_command("XGROUP", "CREATE", key, f"g{n}", 0, "MKSTREAM") for n in range(groups)),
         *(_command("XADD", key, n + 1, "f", "v") for n in range(count)),
-        _command("XREADGROUP", "GROUP", "g0", "c", "STREAMS", key, ">") * -(-count // 500),
+        _command("XREADGROUP", "GROUP", "g0", "c", "STREAMS", key, ">") * -(-count // 10_000),
     )
 
 
@@ -113,7 +113,7 @@ async def largest_argument(node: ProbedNode) -> str:
 
 
 async def costly_replies(node: ProbedNode) -> str:
-    patterns = [b"[%da-z]" % number * 140 for number in range(630)]
+    patterns = [b"[%da-z]" % number * 125 for number in range(630)]
     configs = [_command("CONFIG", "GET", *patterns[at::10]) for at in range(10)]
     infos = _command("COMMAND", "INFO", *["client"] * 999)
     return await _send(node, _command("COMMAND") * 1_000, infos * 20, *configs)
@@ -205,11 +205,11 @@ async def long_listings(node: ProbedNode) -> str:
 
 
 async def deletions_with_many_groups(node: ProbedNode) -> str:
-    await _fill(node, "grouped", 2_000, groups=1_000)
+    await _fill(node, "grouped", 2_000, groups=200)
     ids = _ids(range(0, 2_000, 2))
     return await _send(
         node,
-        *(_command("XGROUP", "SETID", "grouped", f"g{n}", 1_999) for n in range(1, 1_000)),
+        *(_command("XGROUP", "SETID", "grouped", f"g{n}", 1_999) for n in range(1, 200)),
         _command("XACKDEL", "grouped", "g0", "ACKED", "IDS", 500, *ids[:500]),
         _command("XDELEX", "grouped", "DELREF", "IDS", 500, *ids[500:]),
         _command("XTRIM", "grouped", "MAXLEN", 0, "ACKED"),

@@ -71,8 +71,8 @@ class Trimmer:
 
     def _drop_references(self, end: int) -> None:
         """Entries that were deleted earlier stay pending, as they do in Redis."""
-        for first, stop in removal.removable_runs(self._machine, [(self._first, end)]):
-            references.drop_references(self._machine.queues, first, stop)
+        runs = list(removal.removable_runs(self._machine, [(self._first, end)]))
+        references.drop_references(self._machine.queues, runs)
 
     def _flush(self) -> None:
         if self._first > self._machine.first_offset:

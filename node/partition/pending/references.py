@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from node.partition.offset_bits import run_bits
 from node.partition.pending.ids import SEQ_MASK
@@ -49,10 +49,10 @@ def is_referenced(
     return False
 
 
-def drop_references(queues: Iterable[Queue], first: int, end: int) -> None:
-    """Removes the entries with first <= offset < end from all pending lists."""
+def drop_references(queues: Iterable[Queue], ranges: Sequence[tuple[int, int]]) -> None:
+    """Removes the entries in sorted (first, end) ranges from all pending lists."""
     for queue in queues:
-        if queue.group is not None and queue.group.pending.remove_range(first, end):
+        if queue.group is not None and queue.group.pending.remove_ranges(ranges):
             queue.has_changed = True
 
 

@@ -8,11 +8,11 @@ order, so they are stored in columns. A run of neighbours is added or removed as
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import compress
+from itertools import chain, compress
 from operator import itemgetter
 
 from node.partition.offset_bits import SettledOffsets, bits_at
@@ -94,6 +94,26 @@ class PendingTable:
         """Returns the number of entries with first <= offset < end."""
         return sum(stop - begin for _, begin, stop in self._slices(first, end))
 
+    def runs(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[int, int, int] | None]:
+        """Yields the key and the places of each run of neighbours among the ids, and None for an id
+        that is not pending. The caller may remove a run before it takes the next."""
+        all_ms, all_seq, done = array("Q", ms), array("Q", seq), 0
+        while done < len(all_ms):
+            if (found := self._locate(all_ms[done] << 64 | all_seq[done])) is None:
+                done += 1
+                yield None
+                continue
+            key, at = found
+            chunk = self._chunks[key]
+            count = min(len(all_ms) - done, len(chunk) - at)
+            while count > 1 and (
+                chunk.seq[at : at + count] != all_seq[done : done + count]
+                or chunk.ms[at : at + count] != all_ms[done : done + count]
+            ):
+                count //= 4 if count > 4 else count
+            done += count
+            yield key, at, at + count
+
     def _key_place(self, entry_id: int) -> int:
         return bisect_left(self._keys, entry_id, key=lambda key: self._chunks[key].last_id)
 
@@ -157,20 +177,9 @@ class PendingTable:
 
     def remove_ids(self, ms: Sequence[int], seq: Sequence[int]) -> int:
         """Removes those of the entries that are pending, and returns their number."""
-        all_ms, all_seq, before, done = array("Q", ms), array("Q", seq), self.count, 0
-        while done < len(all_ms):
-            count = 1
-            if (found := self._locate(all_ms[done] << 64 | all_seq[done])) is not None:
-                key, at = found
-                chunk = self._chunks[key]
-                count = min(len(all_ms) - done, len(chunk) - at)
-                while count > 1 and (
-                    chunk.seq[at : at + count] != all_seq[done : done + count]
-                    or chunk.ms[at : at + count] != all_ms[done : done + count]
-                ):
-                    count //= 4 if count > 4 else count
-                self._remove(key, at, at + count)
-            done += count
+        before = self.count
+        for run in filter(None, self.runs(ms, seq)):
+            self._remove(*run)
         return before - self.count
 
     def remove_range(self, first: int, end: int) -> int:
@@ -178,6 +187,23 @@ class PendingTable:
         before = self.count
         for found in self._slices(first, end):
             self._remove(*found)
+        return before - self.count
+
+    def remove_ranges(self, ranges: Sequence[tuple[int, int]]) -> int:
+        """Does the same for sorted ranges, at a cost that follows the entries among them."""
+        before = self.count
+        for key in self._keys_within(ranges[0][0], ranges[-1][1]) if ranges else ():
+            if key not in self._chunks:  # A range of an earlier chunk has emptied it.
+                continue
+            offsets = self._chunks[key].offsets
+            begin = bisect_right(ranges, offsets[0], key=itemgetter(1))
+            near = ranges[begin : bisect_right(ranges, offsets[-1], key=itemgetter(0))]
+            if len(near) < _SINGLE_REMOVALS_MAX:
+                for first, end in near:
+                    self.remove_range(first, end)
+            else:
+                bounds = list(chain.from_iterable(near))
+                self._remove_marked(key, [bisect_right(bounds, n) % 2 == 1 for n in offsets])
         return before - self.count
 
     def remove_offsets(self, offsets: Sequence[int]) -> int:

@@ -14,12 +14,12 @@ from node.api.stream_entries import (
     NewEntry,
     Outcomes,
 )
-from node.api.work import Steps
+from node.api.work import Steps, completed
 from node.protocols.redis.entry_fields import record_of, records_of
 from node.protocols.redis.entry_ids import ID_US, format_ids
 from node.protocols.redis.entry_options import Xadd, is_plain, is_small, parse_xadd
 from node.protocols.redis.handlers import OPTIONS_MAX, CommandError, Reply, Session, is_missing
-from node.protocols.redis.pacing import finished, mapped, weighed
+from node.protocols.redis.pacing import mapped, weighed
 from node.rpc.errors import RequestRefused
 from quorumq.v1.messaging_pb2 import AckRequest
 
@@ -68,7 +68,7 @@ def start_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]
         return None
     if is_plain(args):
         return writer.offer(NewEntry(record_of(args[2:])), _only_reply)
-    return writer.offer(finished(parse_xadd(args).completed(writer.record_bytes_max)), _only_reply)
+    return writer.offer(completed(parse_xadd(args).completed(writer.record_bytes_max)), _only_reply)
 
 
 async def queue_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]:

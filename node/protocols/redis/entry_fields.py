@@ -23,8 +23,8 @@ from itertools import chain
 from typing import TypeVar
 
 from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
-from node.api.work import Steps
-from node.protocols.redis.pacing import STEP_US, finished
+from node.api.work import Steps, completed
+from node.protocols.redis.pacing import STEP_US
 from quorumq.v1 import records_pb2 as pb
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ def record_of(fields: Sequence[bytes]) -> bytes:
     elif (body := _json_object(fields)) is not None:
         key = fields[2 * names.index(b"key") + 1] if b"key" in names else None
         return pb.Record(key=key, value=body, protocol_data=_JSON).SerializeToString()
-    return finished(_laid_out(fields))
+    return completed(_laid_out(fields))
 
 
 def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:

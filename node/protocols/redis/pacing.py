@@ -14,16 +14,6 @@ R = TypeVar("R")
 STEP_US = 1_000
 
 
-def finished(steps: Steps[T]) -> T:
-    """Returns the result of work that is known to be short."""
-    try:
-        while True:
-            next(steps)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-
-
 def mapped(function: Callable[[T], R], items: Iterable[T], item_us: int) -> Steps[list[R]]:
     """Returns the results of a function that takes about `item_us`. A short list takes no step."""
     results, rest, count = list[R](), map(function, items), max(1, STEP_US // item_us)

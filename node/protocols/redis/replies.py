@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
-from node.api.work import Steps
+from node.api.work import Steps, completed
 from node.protocols.redis.handlers import (
     CommandError,
     Encoded,
@@ -15,7 +15,7 @@ from node.protocols.redis.handlers import (
     Pairs,
     Reply,
 )
-from node.protocols.redis.pacing import STEP_US, finished
+from node.protocols.redis.pacing import STEP_US
 from node.rpc.errors import refused_of
 
 CONTAINERS = (list, tuple, dict, Pairs)
@@ -61,7 +61,7 @@ def encode(reply: Reply, version: int) -> Sequence[bytes]:
     if type(reply) is EncodedParts:
         return reply
     if isinstance(reply, CONTAINERS):
-        return finished(encoding(reply, version))
+        return completed(encoding(reply, version))
     return (_scalar(reply, version == 3),)
 
 

@@ -4,12 +4,12 @@ from hashlib import blake2b
 
 import pytest
 
+from node.api.work import completed
 from node.partition.entries.ids import pack_runs
 from node.protocols.redis.entry_fields import fitting_record
 from node.protocols.redis.entry_options import parse_xadd
 from node.protocols.redis.entry_replies import entry_replies
 from node.protocols.redis.handlers import OPTIONS_MAX
-from node.protocols.redis.pacing import finished
 from node.protocols.redis.parser import CommandParser
 from node.protocols.redis.replies import encoding
 from node.v1.entries_pb2 import EntryPage
@@ -58,11 +58,11 @@ def test_the_parser_takes_several_turns_for_much_input(data):
 @pytest.mark.parametrize("field", [b"text", b"\n", b"\xff"])
 def test_many_fields_are_converted_in_many_steps(field):
     fields = [field] * 20_000
-    record = finished(fitting_record(fields, 1 << 20))
+    record = completed(fitting_record(fields, 1 << 20))
     page = EntryPage(records=[record], id_runs=pack_runs([1]))
     for steps in fitting_record(fields, 1 << 20), entry_replies(page), encoding([fields], 2):
         assert len(list(steps)) >= 5
-    (reply,) = finished(entry_replies(page))
+    (reply,) = completed(entry_replies(page))
     assert decode_reply(reply)[0] == [b"0-1", fields]
 
 
@@ -70,7 +70,7 @@ def test_idmpauto_identifies_many_fields_by_their_sorted_pairs():
     pairs = [(b"%d" % (number * 7 % 3_000), b"v") for number in range(3_000)]
     args = [b"s", b"IDMPAUTO", b"p", b"*", *(field for pair in pairs for field in pair)]
     content = b"".join(b"%d,1,%bv" % (len(name), name) for name, _ in sorted(pairs))
-    operand = finished(parse_xadd(args).completed(1 << 20)).operand
+    operand = completed(parse_xadd(args).completed(1 << 20)).operand
     assert operand[16:] == blake2b(content, digest_size=16).digest()
 
 
@@ -104,5 +104,9 @@ def test_a_transaction_acknowledges_thousands_of_scattered_entries():
         pending = await client.call("XPENDING", "s", "g", "-", "+", count)
         assert [row[:2] for row in pending] == [[one, b"b"] for one in ids[1::4]]
         assert await client.call("XTRIM", "s", "MAXLEN", 0, "ACKED") == count * 3 // 4
+        await client.call("XDEL", "s", ids[5])
+        await client.call("XTRIM", "s", "MINID", ids[2_000], "DELREF")
+        pending = await client.call("XPENDING", "s", "g", "-", "+", count)
+        assert [row[0] for row in pending] == [ids[5], *ids[2_001::4]]
 
     simulate(scenario, nodes=1)

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from node.api.work import completed
 from node.protocols.redis import entry_fields
 from node.protocols.redis.entry_fields import (
     converted_fields,
@@ -15,7 +16,6 @@ from node.protocols.redis.entry_fields import (
     record_of,
     records_of,
 )
-from node.protocols.redis.pacing import finished
 from node.records.batches import batch_of
 from node.records.ingest import BatchLimits, ingest
 from quorumq.v1 import records_pb2 as pb
@@ -86,17 +86,17 @@ def test_steps_give_the_same_records_and_fields_wherever_they_end(window, monkey
         words = random.choice([texts, texts, WORDS])
         lengths = random.choices([1, 1, 9], k=2 * random.randint(1, 4))
         fields = [b"".join(random.choices(words, k=length)) for length in lengths]
-        record = finished(fitting_record(fields, 1 << 20))
+        record = completed(fitting_record(fields, 1 << 20))
         assert record == record_of(fields)
-        assert list(chain(*finished(converted_fields(record, list)))) == fields
+        assert list(chain(*completed(converted_fields(record, list)))) == fields
 
 
 @pytest.mark.parametrize("byte", [b"\0", b'"', b"\n", b"a", b"\xff"])
 @pytest.mark.parametrize("name", [b"data", b"key"])
 def test_whether_an_entry_fits_does_not_depend_on_its_bytes(name, byte):
     fields = [name, byte * 970]
-    record = finished(fitting_record(fields, 1_000))
+    record = completed(fitting_record(fields, 1_000))
     assert len(record) <= 1_000
     assert fields_of(record) == fields
     usual = record_of(fields)
-    assert finished(fitting_record(fields, len(usual))) == usual
+    assert completed(fitting_record(fields, len(usual))) == usual

@@ -45,7 +45,7 @@ export function subscriptionStatus(it) {
   if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
   if (it.failing_records) return badge("warning", `${count(it.failing_records)} failing`);
-  if (it.consumers || it.leased_records) return badge("good", "Active");
+  if (it.consumers) return badge("good", "Active");
   if (it.polled_partitions) return badge("good", "Polled");
   const isNeeded = it.backlog_records > it.delayed_records;
   if (isNeeded && it.is_dead_letter_queue) return badge("warning", "Dead letters");

@@ -246,7 +246,8 @@ export function* subscriptionProblems(it, samples) {
   }
   const backlog = history((old) => old.backlog_records - old.delayed_records);
   const middle = backlog[backlog.length >> 1];
-  const isConsumed = it.consumers || it.leased_records || it.polled_partitions;
+  // Leases prove nothing, because the pending entries of a Redis consumer outlive it.
+  const isConsumed = it.consumers || it.polled_partitions;
   if (it.is_dead_letter_queue && !isConsumed) {
     // Its dead letters are a problem of their own, and wait for an operator, not for a consumer.
     const topic = latest(samples).topics.find(({ name }) => name === it.topic);
