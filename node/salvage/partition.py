@@ -7,14 +7,15 @@ the offsets of lost records are removed as if by compaction.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from cluster.interfaces import Entry, EntryKind
 from node.partition import commands as c
+from node.partition.compacted import CHUNK_OFFSETS, CompactedOffsets
 from node.partition.entries.removal import Range, removable_runs, remove_ranges
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import bits_at, runs
+from node.partition.offset_bits import bits_at, run_bits, runs
 from node.records.sparse import is_dense, places_of
 from node.replica import codec
 from node.replica.store import index_row
@@ -39,7 +40,8 @@ class PartitionLoss:
     lost_entries: int = 0
     lost_offsets: list[Range] = field(default_factory=list)
     repeats_deliveries: bool = False
-    has_guessed_offsets: bool = False
+    guessed_offsets: list[Range] = field(default_factory=list)
+    has_guessed_outcomes: bool = False
     open_transactions: int = 0
 
 
@@ -53,15 +55,18 @@ def salvage_partition(
         machine = PartitionMachine.restored(checkpoint.index, stored.segments)
     if stored.log and stored.log.last_index and _is_whole(stored, machine, index):
         return None
+    replay = _Replay(stored, machine, index, loss)
     if checkpoint is not None and any(_unindexed(machine, index)):
         history = _Replay(stored, PartitionMachine(machine_version), index, loss)
-        history.begin_at(checkpoint.live_index, machine.first_offset)
+        history.follow(machine, checkpoint.live_index)
         history.run(until=checkpoint.index, next_offset=machine.next_offset)
-        if loss.has_guessed_offsets:  # The checkpoint's acknowledgements would not match them.
-            machine = history.machine
+        if loss.guessed_offsets:  # The checkpoint's acknowledgements would not match them.
+            replay, machine = history, history.machine
         else:
-            loss = PartitionLoss()
-    _Replay(stored, machine, index, loss).run()
+            replay = _Replay(stored, machine, index, loss := PartitionLoss())
+    replay.run()
+    if loss.repeats_deliveries:
+        _repeat_removals(stored, machine, loss.guessed_offsets)
     for subscription_id in queues:
         machine.queues.open(subscription_id, machine.live_offset(0), None, index=0)
     _remove_lost_records(stored, machine, index, loss)
@@ -122,6 +127,20 @@ def _rows(machine: PartitionMachine, index: RecordIndex) -> Iterator[RecordRow]:
         yield row
 
 
+def _repeat_removals(stored: StoredReplica, machine: PartitionMachine, spared: list[Range]) -> None:
+    """Removes again what the remains of a checkpoint list as aborted, compacted or deleted."""
+    for name, data in stored.surviving_segments(b"compacted/"):
+        removed = CompactedOffsets()
+        removed.restore(name, data)
+        for first, end in removed.changed_ranges(0, 0):
+            for base in range(first, min(end, machine.stable_offset), CHUNK_OFFSETS):
+                bits = removed.bits(base, min(CHUNK_OFFSETS, machine.stable_offset - base))
+                for low, high in spared:
+                    if (low := max(low, base)) < min(high, base + CHUNK_OFFSETS):
+                        bits &= ~run_bits(low - base, high - low)
+                remove_ranges(machine, [(low, high + 1) for low, high in runs(base, bits)])
+
+
 def _remove_lost_records(
     stored: StoredReplica, machine: PartitionMachine, index: RecordIndex, loss: PartitionLoss
 ) -> None:
@@ -163,14 +182,19 @@ class _Replay:
         self._stored = stored
         self._index = index
         self._loss = loss
+        self._live_offset: Callable[[int], int] = lambda offset: offset
         self._has_gap = False
         self._knows_offset = True  # No lost entry lies between the last row and this point.
         self._restored_rows = self._rejected_batches = 0  # since the last surviving row
+        self._restored_from = 0  # the offset of the first of these rows
 
-    def begin_at(self, index: int, offset: int) -> None:
-        """Skips the entries that precede the first record."""
-        self.machine.first_offset = offset
-        self._pass(index - 1, offset)
+    def follow(self, checkpoint: PartitionMachine, live_index: int) -> None:
+        """Begins at the first record of a later state, and skips the offsets it has removed."""
+        self.machine.first_offset, self._live_offset = (
+            checkpoint.first_offset,
+            checkpoint.live_offset,
+        )
+        self._pass(live_index - 1, checkpoint.first_offset)
         self._knows_offset = True
 
     def run(self, until: int = 2**64, next_offset: int = 0) -> None:
@@ -192,6 +216,9 @@ class _Replay:
             else:
                 # The ends of old transactions were deleted, as were the batches of aborted ones.
                 if entry.index < self._stored.first_index:
+                    self._loss.has_guessed_outcomes |= (
+                        bool(command.transaction) and not command.commits
+                    )
                     command = replace(command, transaction=None, commits=False, producer=None)
                 self._append(entry, command, row, next_offset if row is None else row.base_offset)
             if row is not None and row.entry_index == entry.index:
@@ -224,8 +251,11 @@ class _Replay:
     def _align(self, offset: int) -> None:
         """Moves to the offset of a surviving row. The rows that were restored since the previous
         one are certainly right if they fill the space between the two."""
-        if self._restored_rows and (self._rejected_batches or offset != self.machine.next_offset):
-            self._loss.has_guessed_offsets = True
+        is_filled = (
+            self.machine.next_offset <= offset <= self._live_offset(self.machine.next_offset)
+        )
+        if self._restored_rows and (self._rejected_batches or not is_filled):
+            self._loss.guessed_offsets.append((self._restored_from, offset))
         self._restored_rows = self._rejected_batches = 0
         self._pass(0, offset)
         self._knows_offset = True
@@ -250,10 +280,16 @@ class _Replay:
                 append = replace(append, record_count=row.record_count, dedup_ids=(), entries=b"")
             self._force(entry, append)
             self._pass(0, row.next_offset)
+        elif append.dedup_id and machine.dedup.find(append.dedup_id, machine.settings, 0):
+            machine.skip(entry.index)
         elif (row is not None or end) and machine.next_offset + append.record_count > end:
             self._rejected_batches += 1
             machine.skip(entry.index)
         else:
+            if self._live_offset(machine.next_offset) + append.record_count <= end:
+                self._pass(0, self._live_offset(machine.next_offset))
+            if not self._restored_rows:
+                self._restored_from = machine.next_offset
             self._restored_rows += 1
             self._store(entry, append, is_forced=True)
 

@@ -81,6 +81,14 @@ class StoredReplica:
             begin = keys.entry_prefix(self.group_id, generation + 1)
         return tuple(found) or LogMeta().segments
 
+    def surviving_segments(self, name_prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields segments of any generation, even if their checkpoint is incomplete."""
+        begin = keys.group_key(self.group_id, keys.CHECKPOINT_SEGMENT)
+        for key, row in self.engine.scan(begin, keys.prefix_end(begin)):
+            if (name := key[len(keys.segment_key(begin, 0, b"")) :]).startswith(name_prefix):
+                with contextlib.suppress(ValueError):
+                    yield name, log_meta.unseal(row)
+
     def entry(self, index: int) -> Entry | None:
         row = self.engine.get(self._key(self._layout.generation_of(index), index))
         try:

@@ -132,12 +132,17 @@ def _describe(loss: PartitionLoss) -> Iterator[str]:
         yield "nothing is left of it, and its offsets begin at 0 again"
     if ranges := loss.lost_offsets:
         count = sum(end - first for first, end in ranges)
-        shown = [f"{first} to {end - 1}" for first, end in ranges[:_RANGES_SHOWN_MAX]]
-        more = ", and more" if len(ranges) > len(shown) else ""
-        yield f"{count:,} records are lost, at the offsets {', '.join(shown)}{more}"
-    if loss.has_guessed_offsets:
-        yield "some records may have other offsets than before"
+        yield f"{count:,} records are lost, at the offsets {_shown(ranges)}"
+    if ranges := loss.guessed_offsets:
+        yield f"the records at {_shown(ranges)} may have had other offsets"
+    if loss.has_guessed_outcomes:
+        yield "records of recently aborted transactions may have reappeared"
     if count := loss.open_transactions:
         yield f"{count:,} transactions are open, and are aborted if their outcomes are lost"
     if loss.repeats_deliveries:
         yield "part of its log is lost, and consumers may receive records again"
+
+
+def _shown(ranges: list[tuple[int, int]]) -> str:
+    shown = [f"{first} to {end - 1}" for first, end in ranges[:_RANGES_SHOWN_MAX]]
+    return ", ".join(shown) + ", and more" * (len(ranges) > len(shown))

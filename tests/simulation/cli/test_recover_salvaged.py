@@ -176,8 +176,10 @@ def test_a_single_node_loses_only_the_records_whose_rows_are_lost(seed: int) -> 
                 return
             after = await stored(client)
             lost = set(before.values()) - set(after.values())
-            assert len(lost) <= 3 * count
+            assert len(lost) <= 3 * count, findings
             assert not lost or "is lost" in findings or "are lost" in findings
+            if "reappeared" in findings and count > 1:
+                after = {place: value for place, value in after.items() if value in before.values()}
             if "other offsets" not in findings:
                 assert after.items() <= before.items()
             assert set(after.values()) <= set(before.values()), "an aborted record has appeared"
