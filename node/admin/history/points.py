@@ -18,10 +18,10 @@ _RATE_SUFFIX = "_per_s"
 
 
 class Tier(NamedTuple):
-    """Has `count` points, each of which covers one slot. Slot n begins at n * step_ms."""
+    """Has `length` points, each of which covers one slot. Slot n begins at n * step_ms."""
 
     step_ms: int
-    count: int
+    length: int
 
 
 FINE, COARSE = Tier(10_000, 360), Tier(60_000, 1_440)

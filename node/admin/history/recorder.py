@@ -81,7 +81,7 @@ class HistoryRecorder:
     def _finished_minute(self, slot: int) -> list[own.HistoryPoint]:
         """Rolls up the latest minute that has points, even if the whole cluster stopped in it."""
         first = slot - slot % _FINE_PER_COARSE
-        earlier = range(first - 1, first - FINE.count, -1)
+        earlier = range(first - 1, first - FINE.length, -1)
         if self._recorded_slot >= first:
             return []
         last = next((one for one in earlier if self._store.get(FINE, one) is not None), None)

@@ -19,7 +19,7 @@ from node.rpc.errors import bad_request, check_within
 from node.v1.monitoring_pb2 import HistoryPoint
 from quorumq.v1 import admin_pb2 as pb
 
-RANGE_MS, RANGE_MS_MAX = FINE.step_ms * FINE.count, COARSE.step_ms * COARSE.count
+RANGE_MS, RANGE_MS_MAX = FINE.step_ms * FINE.length, COARSE.step_ms * COARSE.length
 VALUES_MAX = 360
 
 _FETCH_S = 4.0

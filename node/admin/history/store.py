@@ -124,4 +124,4 @@ class HistoryStore:
 
 
 def _key(tier: Tier, slot: int) -> bytes:
-    return keys.HISTORY + tier.step_ms.to_bytes(4) + (slot % tier.count).to_bytes(4)
+    return keys.HISTORY + tier.step_ms.to_bytes(4) + (slot % tier.length).to_bytes(4)

@@ -133,11 +133,11 @@ async def test_the_history_survives_a_restart_and_never_outgrows_a_day(cluster, 
     with patch.object(cluster.nodes[1].broker.cluster.calls, "serve"):  # The node has its own.
         store = HistoryStore(cluster.nodes[1].broker.cluster)
     for tier in (FINE, COARSE):
-        slots = range(3 * tier.count)
+        slots = range(3 * tier.length)
         await store.publish([HistoryPoint(step_ms=tier.step_ms, slot=slot) for slot in slots])
         assert store.get(tier, 0) is None
     rows = cluster.nodes[1].broker.engine.scan(keys.HISTORY, keys.prefix_end(keys.HISTORY))
-    assert len(list(rows)) == FINE.count + COARSE.count
+    assert len(list(rows)) == FINE.length + COARSE.length
 
 
 @pytest.mark.longer
