@@ -75,7 +75,7 @@ class KafkaBatchDecoder:
         for run, count in _runs(self._body, self._header.record_count):
             for part in self._transcode(run, count):
                 encoded.append(part)
-                yield len(part) + _ITEM_BYTES * self._step_items
+                yield len(part) + _ITEM_BYTES * self._step_items if part else RUN_BYTES
         self._body = memoryview(b"")
         batch = OpaqueRecordBatch(record_count=self._record_count)
         size = sum(map(len, encoded))
@@ -135,19 +135,24 @@ class KafkaBatchDecoder:
             reader = DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)])
             # The reader starts again after its end, which `chain` prevents.
             records = enumerate(chain(reader), self._record_count)
-            while part := self._encode(islice(records, _STEP_ITEMS)):
-                yield part
+            pause = [b""] if len(run) > RUN_BYTES else []  # Each stage copies a large record.
+            yield from pause
+            while encoded := self._encode(islice(records, _STEP_ITEMS)):
+                yield from pause
+                yield OpaqueRecordList(records=encoded).SerializeToString()
+                if self._step_items < _STEP_ITEMS:
+                    break
         except UnicodeDecodeError as error:
             raise invalid("a header name is not UTF-8") from error
         # A length near 2^63 overflows the reader's check, and then fails to be allocated.
         except (CorruptRecordException, OverflowError, MemoryError) as error:
             raise invalid(f"a record is malformed: {error}") from error
 
-    def _encode(self, records: Iterable[tuple[int, Any]]) -> bytes:
+    def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
         """Joins the fields of each `Record` by hand, which is much faster than building it. Each
         record is read, checked and encoded in one pass, so that the next one reuses its memory."""
         encoded, headers_before = [], self._header_count
-        headers_end = headers_before + _STEP_ITEMS
+        is_full = False
         last_timestamp_ms: object = self
         timestamp = b""
         for offset, record in records:
@@ -159,6 +164,7 @@ class KafkaBatchDecoder:
             rest = timestamp
             if record.headers or not timestamp:
                 rest = self._rest(record.timestamp, timestamp, record.headers)
+                is_full = self._header_count > headers_before + _STEP_ITEMS
             if not offset and (codec := self._header.attributes & batch_format.CODEC_MASK):
                 rest = with_batch_codec(rest, codec)
             key, value = record.key, record.value
@@ -167,11 +173,11 @@ class KafkaBatchDecoder:
                 prefix = _SHORT_VALUE[size] if size < _SHORT_BYTES else _VALUE[size]
                 rest = prefix + value + rest
             encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
-            if self._header_count > headers_end:
+            if is_full:
                 break
         self._record_count += len(encoded)
         self._step_items = len(encoded) + self._header_count - headers_before
-        return OpaqueRecordList(records=encoded).SerializeToString()
+        return encoded
 
     def _rest(
         self, timestamp_ms: int | None, timestamp: bytes, headers: Sequence[KafkaHeader]

@@ -16,15 +16,15 @@ from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 _XERIAL_MAGIC = b"\x82SNAPPY\x00"
 _XERIAL_HEADER_BYTES = 16
 # Each frame or block has a fixed cost. Real ones hold at least a kilobyte.
-_BLOCKS_MAX = 20_000
-_FRAMES_MAX = 16
+BLOCKS_MAX = 20_000
+FRAMES_MAX = 16
 _GZIP_WINDOW = 16 + zlib.MAX_WBITS
 # A streaming compressor at the highest level declares this window. Unused parts cost no memory.
 _ZSTD_WINDOW_BYTES_MAX = 1 << 27
 _STEP_BYTES = 128 << 10
 # Input can also be slow without any output, as with empty blocks.
 _INPUT_STEP_BYTES = 32 << 10
-_ZSTD_PART_INPUT_BYTES_MAX = 4 * _STEP_BYTES
+ZSTD_PART_INPUT_BYTES_MAX = 4 * _STEP_BYTES
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _LZ4_BUFFER_FULL = "failed to write whole buffer"
 
@@ -57,7 +57,7 @@ def decompress(codec: int, data: memoryview, bytes_max: int) -> Iterator[bytes |
 
 def _gzip(data: memoryview, _bytes_max: int) -> Iterator[bytes]:
     at = 0
-    for _ in range(_FRAMES_MAX):
+    for _ in range(FRAMES_MAX):
         stream = zlib.decompressobj(_GZIP_WINDOW)
         while not stream.eof:
             chunk = data[at : at + _INPUT_STEP_BYTES]
@@ -78,7 +78,7 @@ def _snappy(data: memoryview, bytes_max: int) -> Iterator[bytes]:
     at, count = _XERIAL_HEADER_BYTES, 0
     while at < len(data):
         end = at + 4 + int.from_bytes(data[at : at + 4])
-        if end > len(data) or count == _BLOCKS_MAX:
+        if end > len(data) or count == BLOCKS_MAX:
             raise ValueError("it is truncated, or has too many blocks")
         yield (block := _snappy_block(data[at + 4 : end], bytes_max))
         at, count, bytes_max = end, count + 1, bytes_max - len(block)
@@ -114,7 +114,7 @@ def _check_lz4_blocks(data: memoryview) -> None:
     """Each frame and block takes time, even an empty one. The library finds all other faults."""
     at = frames = blocks = 0
     while at + 4 < len(data):
-        if (frames := frames + 1) > _FRAMES_MAX:
+        if (frames := frames + 1) > FRAMES_MAX:
             raise ValueError("it has too many frames")
         if data[at : at + 4] != _LZ4_MAGIC:  # Only a skippable frame is valid here.
             at += 8 + int.from_bytes(data[at + 4 : at + 8], "little")
@@ -122,7 +122,7 @@ def _check_lz4_blocks(data: memoryview) -> None:
         flags = data[at + 4]
         at += 7 + (flags & 0x08) + 4 * (flags & 0x01)  # with a content size and a dictionary id
         while size := int.from_bytes(data[at : at + 4], "little"):
-            if (blocks := blocks + 1) > _BLOCKS_MAX:
+            if (blocks := blocks + 1) > BLOCKS_MAX:
                 raise ValueError("it has too many blocks")
             at += 4 + (size & 0x7FFF_FFFF) + (4 if flags & 0x10 else 0)  # with a checksum
         at += 4 + (flags & 0x04)
@@ -132,7 +132,7 @@ class _ZstdInput:
     """Bounds what the library reads for one part. It would skip any number of empty frames."""
 
     def __init__(self, data: memoryview) -> None:
-        self.at, self.end = 0, _ZSTD_PART_INPUT_BYTES_MAX
+        self.at, self.end = 0, ZSTD_PART_INPUT_BYTES_MAX
         self._data = data
 
     def read(self, size: int) -> bytes:
@@ -149,7 +149,7 @@ def _zstd(data: memoryview, _bytes_max: int) -> Iterator[bytes]:
         source, _INPUT_STEP_BYTES, read_across_frames=True, closefd=False
     ) as reader:
         while part := reader.read(_STEP_BYTES):
-            source.end = source.at + _ZSTD_PART_INPUT_BYTES_MAX
+            source.end = source.at + ZSTD_PART_INPUT_BYTES_MAX
             yield part
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 ELEMENTS_MAX = 50_000  # This counts the array elements and tagged fields of one request.
 STRING_BYTES_MAX = 32_767
 STEP_ELEMENTS = 1_000  # Checking and decoding these takes a few milliseconds.
-_TAGS_MAX = 100  # of one structure
+TAGS_MAX = 100  # of one structure
 _COPIED_BYTES_MAX = 128 << 20
 
 _INT16, _INT32 = Struct(">h"), Struct(">i")
@@ -93,7 +93,7 @@ class RequestCheck:
     def tagged_fields(self, at: int, known: frozenset[int] = frozenset()) -> int:
         count, at = self._varint(at)
         self._copied += len(self._data) if count else 0
-        if count > _TAGS_MAX or self._copied > _COPIED_BYTES_MAX:
+        if count > TAGS_MAX or self._copied > _COPIED_BYTES_MAX:
             raise MalformedRequest("the request has too many tagged fields")
         self._count(count)
         for _ in range(count):
