@@ -14,11 +14,12 @@ from node.metadata.workers import worker_of
 from node.partition.commands import Trim, Trimmed
 from node.partition.coordinator.rows import transaction_id
 from node.partition.machine import PartitionMachine
+from node.read.held_back import await_transactions, removal_blocked
 from node.read.offsets import out_of_range
 from node.records.batches import cut
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
-from node.replica.open_transactions import await_transactions, listed_transactions, removal_blocked
+from node.replica.open_transactions import listed_transactions
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb

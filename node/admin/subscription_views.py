@@ -17,8 +17,9 @@ from node.metadata.objects.group_records import using_group
 from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.topics.model import Topic
 from node.partition import commands
+from node.read.held_back import await_purge_end
 from node.replica.local import LocalReplica
-from node.replica.open_transactions import await_purge_end, blocking_transaction
+from node.replica.open_transactions import blocking_transaction
 from node.replica.progress import progress_of
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, of_reply

@@ -35,17 +35,17 @@ from node.partition.entries.ids import (
     unpack_ids,
 )
 from node.produce.service import ProduceService
-from node.records.ingest import Ingested, ingest_steps
-from node.records.steps import reporting
-from node.replica import codec
-from node.replica.local import LocalReplica
-from node.replica.open_transactions import (
+from node.read.held_back import (
     TRANSACTION_WAIT_S,
     await_transactions,
     held_back_records,
     next_change,
     removal_blocked,
 )
+from node.records.ingest import Ingested, ingest_steps
+from node.records.steps import reporting
+from node.replica import codec
+from node.replica.local import LocalReplica
 from node.replica.store import PartitionStore
 from node.rpc.call import Deadline
 from node.rpc.errors import of_reply

@@ -17,8 +17,9 @@ from node.metadata.partition_router import LeaderNotReady, PartitionRouter, prop
 from node.partition import commands
 from node.produce.overflow import records_in
 from node.queues.replicated.declarations import QueueDeclarations
+from node.read.held_back import await_purge_end, held_back_records
 from node.replica.local import LocalReplica
-from node.replica.open_transactions import await_purge_end, blocking_transaction, held_back_records
+from node.replica.open_transactions import blocking_transaction
 from node.rpc.errors import RequestRefused
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
