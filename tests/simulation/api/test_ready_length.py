@@ -114,3 +114,14 @@ async def test_cancelled_messages_free_their_bytes(cluster):
     await queue.api.admin.cancel_records(request, ANYONE)
     assert await queue.publish(b"other", b"b") == [True, "QUOTA"]
     assert await queue.values() == [b"a", b"other"]
+
+
+@simulated()
+async def test_a_full_queue_applies_a_costly_selector_over_several_turns(cluster):
+    queue = await declared(cluster, "q", length_max=1, **REJECT)
+    await alter(queue, selector=" OR ".join(["a LIKE '%ab%'"] * 100 + ["a IS NULL"]))
+    assert await queue.publish(b"first") == [True]
+    other = Record(value=b"other", headers=[{"name": "a", "value": b"a" * 16_000}])
+    outcomes = await queue.publish(other, other, Record(value=b"excess"), other)
+    assert outcomes == [True, True, "QUOTA", True]
+    assert await queue.values() == [b"first"]

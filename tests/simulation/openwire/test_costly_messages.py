@@ -8,6 +8,7 @@ import pytest
 
 from node.protocols.activemq.openwire import bodies
 from node.protocols.activemq.openwire import commands as c
+from node.protocols.activemq.openwire.command_codec import encode_frame
 from node.protocols.activemq.openwire.inflations import USER_INFLATIONS_MAX
 from node.protocols.activemq.openwire.java_text import encode_java
 from tests.simulation.api.declared import Declared
@@ -89,9 +90,10 @@ def test_each_member_of_a_composite_gets_a_message_that_is_copied_in_turns():
 def test_a_transaction_of_fifty_thousand_messages_commits():
     async def scenario(cluster):
         client = await cluster.connect()
-        transaction = client.begin()
-        for _ in range(50_000):
-            client.tell(client.message(QUEUE, "x" * 300, transaction=transaction))
+        transaction, _ = client.begin()
+        client.write(
+            encode_frame(client.message(QUEUE, "x" * 300, transaction=transaction)) * 50_000
+        )
         await client.commit(transaction)
         assert (
             cluster.leader(Declared(cluster, "orders").group_id).store.machine.stable_offset
