@@ -17,6 +17,7 @@ from node.local_cluster import LocalCluster
 from quorumq import QuorumqError, connect
 from tests import file_damage
 from tests.integration.command import Ended, quorumq
+from tests.integration.disks import small_disk
 from tests.integration.forks import run_python
 from tests.integration.load import WITHIN_S
 from tests.integration.watching import in_sync, until_none
@@ -270,3 +271,29 @@ async def test_a_damaged_member_keeps_the_partitions_that_only_it_has():
         assert [r.value async for r in client.reader("single", follow=False)] == [b"kept"] * 3
         await client.admin.transfer_leader("shared", 0, to_node_id=2)
         assert await records_of(client, "shared") == shared
+
+
+@pytest.mark.exhaustive
+async def test_set_aside_data_that_blocks_a_rebuild_is_named_and_deleted():
+    settings = SOON_DEAD | {"disk_free_bytes_min": "96MiB", "write_buffer_bytes": "4MiB"}
+    cluster = LocalCluster(settings=settings)
+    with small_disk(cluster.nodes[1].data_dir, megabytes=400) as disk:
+        cluster.keep_files = True  # A mount point cannot be deleted.
+        async with cluster, connect(cluster.servers) as client:
+            await client.admin.create_topic("orders")
+            await fill(client, "orders", Random(1), 254, 900_000)
+            await client.send("orders", bytes(3_000))
+            await in_sync(client, "orders")
+            cluster.kill(1)
+            cut_wal(cluster.nodes[1], 1 << 30)
+            await cluster.restart(1, timeout_s=WITHIN_S)
+
+            async def lacking():
+                health = await quorumq(cluster, "cluster", "health")
+                return "" if str(disk / "set-aside-1") in health.out else health
+
+            await until_none(lacking)
+            assert (await quorumq(cluster, "cluster", "delete-set-aside", "1", "--yes")).code == 0
+            await in_sync(client, "orders")
+            assert not any(disk.glob("set-aside-*"))
+    shutil.rmtree(cluster.base_dir)

@@ -12,7 +12,7 @@ from cluster.api import ControllerUnavailable
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
 from cluster.raft.errors import RaftRefused
-from tests.simulation.cluster import SimCluster, SimNode
+from tests.simulation.cluster import FORGETTABLE_BATCHES, SimCluster, SimNode
 from tests.simulation.network import NetworkFaults
 
 Fault = Callable[[], Awaitable[None]]
@@ -185,8 +185,13 @@ class Faults:
         node = self.random.choice(list(self.cluster.nodes.values()))
         if node.is_up and not self._has_lost_a_disk:
             self._has_lost_a_disk = True
-            await node.crash(wipe=True)
-            node.start()
+            if self.cluster.workers == 1 and node.cluster_id and len(self.happened) % 2:
+                await node.crash(forget_synced=FORGETTABLE_BATCHES)
+                await node.salvage()
+            else:
+                await node.crash(wipe=True)
+            if not node.is_up:
+                node.start()
 
     async def move_a_replica(self) -> None:
         """It goes on through what happens next."""
