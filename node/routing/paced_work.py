@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import TypeVar
 
 from node.consume.queue.scheduling.budget import WorkBudget
+from node.records.steps import Steps as Steps
+from node.records.steps import reporting
 
 T = TypeVar("T")
-
-# Yields the estimated microseconds of each step, after which it may be paused.
-Steps = Generator[int, None, T]
 
 # Work up to this cost is done at once. The lower bound applies while the budget is exhausted, so
 # that ordinary messages never wait for costly ones.
@@ -58,15 +57,5 @@ class PacedWork:
     async def run(self, steps: Steps[T]) -> T:
         """Returns the result of the work, which ends if the caller is cancelled."""
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self.start(_reporting(steps, result))
+        self.start(reporting(steps, result))
         return await result
-
-
-def _reporting(steps: Steps[T], result: asyncio.Future[T]) -> Iterator[int]:
-    try:
-        while not result.cancelled():
-            yield next(steps)
-    except StopIteration as end:
-        result.set_result(end.value)
-    except Exception as error:
-        result.set_exception(error)

@@ -7,12 +7,15 @@ subscription without taking a lease must therefore apply these rules.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
+from node.filters.cel import record_filter
 from node.filters.records import record_predicate
 from node.filters.subjects import matches_subject
 from node.metadata.topics.model import Subscription
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.queue import Queue
+from node.records.steps import in_turns
 from node.storage.record_index import RecordRow
 from quorumq.v1.messaging_pb2 import StartPosition
 from quorumq.v1.records_pb2 import Record
@@ -36,6 +39,7 @@ class PacedFilter:
     def __init__(self, settings: QueueSettings) -> None:
         self._settings = settings
         self._length = len(settings.subject_filter) + len(settings.filter) + len(settings.selector)
+        self._other_settings = replace(settings, filter="")
         self._work = 0
         self.is_empty = not self._length
 
@@ -47,7 +51,10 @@ class PacedFilter:
         if self._work > _WORK_PER_TURN:
             self._work = 0
             await asyncio.sleep(0)
-        return is_excluded(self._settings, Record.FromString(body))
+        record, settings = Record.FromString(body), self._settings
+        if settings.filter and not await in_turns(record_filter(settings.filter).steps(record)):
+            return True
+        return is_excluded(self._other_settings, record)
 
 
 def precedes_start(row: Subscription, queue: Queue, stored: RecordRow, offset: int) -> bool:

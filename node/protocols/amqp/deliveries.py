@@ -34,6 +34,7 @@ NODE_UNACKNOWLEDGED_MAX = 1_000_000
 # A consumer that holds this many messages is watched; see stalls.py.
 WATCHED_FROM = 10_000
 
+_CHEAP_BYTES_MAX, _BYTES_PER_CONVERTED_BYTE = 1_024, 8
 _DELIVER, _GET_OK = b"\x00\x3c\x00\x3c", b"\x00\x3c\x00\x47"
 _TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
 # These end one frame and begin the next. A content header begins with class, weight and body size.
@@ -176,6 +177,9 @@ class ChannelConsumer:
             content = content_frames(number, properties, body, self._connection.frame_max)
             frames = b"".join((head, method, FRAME_END, content))
         self._channel.send(frames)
+        # Tables are converted value by value, which takes far longer than sending them.
+        if (converted := len(properties) + len(record.protocol_data)) > _CHEAP_BYTES_MAX:
+            self._connection.output.charge(_BYTES_PER_CONVERTED_BYTE * converted)
 
     def answer_get(self, message: SourcedMessage, ready: int) -> None:
         record, count, receipt = message

@@ -30,7 +30,7 @@ class Output:
         self._connection = connection
         self._budget = budget
         self._frames: list[bytes] = []
-        self._size = self._held_bytes = 0
+        self._size = self._held_bytes = self._charged_bytes = 0
         # These follow frames that are still being encoded, which come first. Each has its size.
         self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
         self._later_bytes = 0
@@ -100,6 +100,12 @@ class Output:
         if self._is_closing:
             self.close()
 
+    def charge(self, size: int) -> None:
+        """Ends the turn as early as `size` more bytes would, because a delivery was costly."""
+        if self._frames:
+            self._charged_bytes += size
+            self.has_room &= self._size + self._charged_bytes < TURN_BYTES_HIGH
+
     def write(self, parts: list[Buffer]) -> None:
         """Writes at once, after the collected frames, and without copying the parts."""
         if self._frames:
@@ -114,6 +120,7 @@ class Output:
             self._hold(self._held_bytes + size)
 
     def flush(self) -> None:
+        self._charged_bytes = 0
         frames, size, self._frames, self._size = self._frames, self._size, [], 0
         if self._has_ended or self._transport.is_closing():
             return

@@ -117,6 +117,7 @@ def _admin(admin: AdminApi) -> _Table:
         (methods.MOVE_REPLICA, admin.move_replica),
         (methods.TRANSFER_LEADER, admin.transfer_leader),
         (methods.RECOVER_PARTITION, admin.recover_partition),
+        (methods.DELETE_SET_ASIDE, admin.delete_set_aside),
         (methods.GET_OPERATION, admin.get_operation),
         (methods.CANCEL_OPERATION, admin.cancel_operation),
         (methods.LIST_OPERATIONS, admin.list_operations),
