@@ -33,11 +33,17 @@ def channel_to(node: ProbedNode) -> grpc.aio.Channel:
     return grpc.aio.insecure_channel(node.endpoint("grpc"), _OPTIONS)
 
 
+def method_of(
+    channel: grpc.aio.Channel, name: str
+) -> grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]:
+    return channel.unary_unary(f"/quorumq.v1.{name}")
+
+
 async def call(node: ProbedNode, method: str, request: bytes, expected: str = "OK") -> str:
     """Calls a unary method such as `MessagingService/Ack`. Its outcome must contain `expected`."""
     async with channel_to(node) as channel:
         try:
-            await channel.unary_unary(f"/quorumq.v1.{method}")(request, timeout=120)
+            await method_of(channel, method)(request, timeout=120)
             outcome = "OK"
         except grpc.aio.AioRpcError as error:
             outcome = f"{error.code().name} {error.details()}"

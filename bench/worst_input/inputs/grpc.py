@@ -6,7 +6,7 @@ import asyncio
 
 import grpc.aio
 
-from bench.worst_input.grpc_calls import batch, call, channel_to, field
+from bench.worst_input.grpc_calls import batch, call, channel_to, field, method_of
 from bench.worst_input.probed_node import ProbedNode
 from quorumq.v1 import admin_pb2, messaging_pb2, routing_pb2
 from quorumq.v1.records_pb2 import Header, Record
@@ -39,7 +39,7 @@ async def large_requests_before_login(node: ProbedNode) -> str:
 async def compressed_requests_before_login(node: ProbedNode) -> str:
     request = field(4, bytes(20 << 20))
     async with channel_to(node) as channel:
-        send = channel.unary_unary("/quorumq.v1.MessagingService/Produce")
+        send = method_of(channel, "MessagingService/Produce")
         calls = (send(request, compression=grpc.Compression.Gzip) for _ in range(20))
         errors = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(errors[0], grpc.aio.AioRpcError)

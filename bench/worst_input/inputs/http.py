@@ -17,7 +17,9 @@ _RECORDS = "/api/v1/topics/{}/records"
 async def _call(node: ProbedNode, path: str, body: object, status: int) -> str:
     """Posts bytes or a document, or gets the path if `body` is None."""
     url, headers = f"http://{node.endpoint('http')}{path}", {"Content-Type": "application/json"}
-    data = body if isinstance(body, bytes | None) else json.dumps(body, separators=",:").encode()
+    data = (
+        body if isinstance(body, bytes | None) else json.dumps(body, separators=(",", ":")).encode()
+    )
     method = "GET" if body is None else "POST"
     async with aiohttp.request(method, url, data=data, headers=headers) as response:
         text = await response.text()

@@ -28,7 +28,7 @@ _OTHER = ("request", None, 0)
 def check_request(path: str, request: bytes) -> Steps[None]:
     """Raises RequestRefused if decoding would build too much, or DecodeError."""
     _, service, name = path.split("/")
-    pool: Any = descriptor_pool.Default()  # type: ignore[no-untyped-call]
+    pool: Any = descriptor_pool.Default()
     root = pool.FindServiceByName(service).methods_by_name[name].input_type
     unread, listed = [(root, memoryview(request))], Counter[int]()
     seen = weight = 0
