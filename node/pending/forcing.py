@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from node.consume.queue.coverage import PacedFilter, precedes_start
 from node.consume.queue.leader.queue_leader import QueueLeader
@@ -25,7 +26,8 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
     if filters.is_empty and not request.is_confined:
         return
     asked = list(ids_of(request.step.entries))
-    covered, batch, bodies = set[int](), -1, list[bytes]()
+    covered, batch = set[int](), -1
+    bodies: Sequence[bytes] = ()
     ids = sorted(set(asked))
     for entry_id, offset in zip(ids, await index.offsets_of_ids(store, ids), strict=True):
         if queue.group is None or queue.group.pending.get(entry_id) is None:

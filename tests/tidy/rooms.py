@@ -197,7 +197,7 @@ ROOMS = (
     Room(
         "entries",
         ("node.partition.entries",),
-        ("node.partition", "node.v1"),
+        ("node.partition", "node.v1", "cluster.features"),
         PROTOBUF,
         pure=True,
     ),

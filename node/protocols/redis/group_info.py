@@ -127,7 +127,7 @@ async def _full_group(
     for entry in listed:
         if entry.delivered_at_ms >= 0:
             by_consumer.setdefault(entry.consumer, []).append(entry)
-    consumers = []
+    consumers: list[Reply] = []
     for one in info.consumers:
         if len(consumers) % _PAGE_ENTRIES == _PAGE_ENTRIES - 1:
             await asyncio.sleep(0)
