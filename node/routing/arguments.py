@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -50,7 +51,9 @@ def arguments_of(stored: bytes) -> Sequence[pb.Header]:
 
 def check_match_mode(stored: bytes) -> None:
     """Raises RequestRefused BAD_REQUEST unless a headers exchange can use the arguments."""
-    if _mode(arguments_of(stored)) not in _MODES:
+    arguments = arguments_of(stored)  # `stored_arguments` has sorted them.
+    at = bisect_left(arguments, _MATCH, key=lambda header: header.name)
+    if _mode(arguments[at : at + 1]) not in _MODES:
         raise bad_request("arguments", f"{_MATCH} must be all, any, all-with-x or any-with-x")
 
 
