@@ -10,6 +10,7 @@ from node.api.records import encode_batch
 from node.metadata.topics.names import escape
 from node.protocols.amqp import methods as m
 from node.protocols.http.adapter import HttpAdapter
+from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
@@ -193,7 +194,8 @@ class World(Secured):
         for name, queue in (("shop.jobs", "queue"), ("shop.dead", "queue"), ("shop.log", "eu")):
             if self.catalog.topic_by_name(f"default/{name}") is None:
                 await self.topic(name, queue)
-            await self.store(name, b"own")
+            with suppress(RequestRefused):  # The user may have changed the topic's limits.
+                await self.store(name, b"own")
         if self.catalog.exchange("default", "shop.fan") is None:
             config = {"type": routing.EXCHANGE_TYPE_FANOUT}
             request = routing.DeclareExchangeRequest(name="shop.fan", config=config)
