@@ -17,8 +17,10 @@ from typing import Any, cast
 
 from node.api.context import RequestContext
 from node.api.ticket import Ticket
+from node.api.work import PacedWork
 from node.auth.options import AuthMode
 from node.config import NodeConfig
+from node.consume.queue.scheduling.budget import WorkBudget
 from node.observability.counters import NodeCounters
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.message import Message, Nested
@@ -30,6 +32,7 @@ from node.protocols.activemq.openwire.bodies import BODY_TYPES, set_body
 from node.protocols.activemq.openwire.command_codec import decode_frame, encode_frame, write_nested
 from node.protocols.activemq.openwire.connection import OpenWireConnection
 from node.protocols.activemq.openwire.errors import JmsError, MalformedFrame
+from node.protocols.activemq.openwire.inflations import Inflations
 from node.protocols.activemq.openwire.primitive_maps import read_map, write_map
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
@@ -144,7 +147,7 @@ class _Loopback:
 
 class _LoopbackServer(ProtocolServer):
     def new_connection(self) -> OpenWireConnection:
-        return OpenWireConnection(self, cast("Any", _Loopback()))
+        return OpenWireConnection(self, cast("Any", _Loopback()), Inflations())
 
 
 async def _anyone(operation: str, context: RequestContext) -> Ticket:
@@ -160,7 +163,7 @@ def check_connection(data: bytes) -> bool:
         node = ServerParts(
             config=_CONFIG,
             version="",
-            api=cast("Any", SimpleNamespace(callers=callers)),
+            api=cast("Any", SimpleNamespace(callers=callers, work=PacedWork(WorkBudget()))),
             counters=NodeCounters(),
             registry=ConnectionRegistry(),
             cluster_id=str,

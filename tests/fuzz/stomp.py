@@ -13,8 +13,10 @@ from typing import Any, cast
 
 from node.api.context import RequestContext
 from node.api.ticket import Ticket
+from node.api.work import PacedWork
 from node.auth.options import AuthMode
 from node.config import NodeConfig
+from node.consume.queue.scheduling.budget import WorkBudget
 from node.observability.counters import NodeCounters
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
@@ -124,10 +126,11 @@ def check_connection(data: bytes) -> bool:
     async def run(_random: Random) -> bool:
         failures = list[BaseException]()
         callers = SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone)
+        api = SimpleNamespace(callers=callers, destinations=None, work=PacedWork(WorkBudget()))
         node = ServerParts(
             config=_CONFIG,
             version="",
-            api=cast("Any", SimpleNamespace(callers=callers, destinations=None)),
+            api=cast("Any", api),
             counters=NodeCounters(),
             registry=ConnectionRegistry(),
             cluster_id=str,
