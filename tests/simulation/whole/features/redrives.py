@@ -64,8 +64,8 @@ async def _check_partitions(world, source, values):
     owners = {}
     for one in await unsettled(world, source):
         message = world.ledger.messages[one.record.value]
-        # Kafka clients choose partitions themselves.
-        if message.value not in values or message.producer == "Kafka":
+        # Kafka and Redis clients choose partitions themselves.
+        if message.value not in values or message.producer in ("Kafka", "Redis"):
             continue
         if not has_one_copy(world.ledger, message, source):
             continue
