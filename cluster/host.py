@@ -292,7 +292,7 @@ class Host:
             must_sync = self._run_for_groups(wanted, self._collect, turn, False, room)
             if self._outbox.messages:
                 self._outbox.send()  # these messages depend neither on this batch nor on applying
-        applied = self._run_for_groups(wanted, self._apply, turn, must_sync, room // 2)
+        applied = self._run_for_groups(wanted, self._apply, turn, must_sync, room // 4)
         if applied or must_sync:
             # Applied rows can be derived again, so they wait for the next write, read or tick.
             turn.move_to(self.engine.open_batch())

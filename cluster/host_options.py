@@ -26,8 +26,8 @@ class HostOptions:
     trimmed_bytes_max       entries below the tail without live records that trigger a checkpoint
     posted_bytes_max        entries queued for one peer, over all groups, so that a returning node
                             is not flooded; the excess is rebuilt once that node has replied
-    turn_bytes_max          bytes written or read while a turn collects, and half as many while it
-                            applies; the remaining groups wait for the next turn
+    turn_bytes_max          bytes written or read while a turn collects, and a quarter as many while
+                            it applies; the remaining groups wait for the next turn
     room_bytes_min          available disk space below which a node accepts only the controller's
                             entries and, down to half of this value, certain others (intake.py)
     catch_ups_max           concurrent checkpoint fetches, and likewise concurrent ones served

@@ -73,7 +73,7 @@ class RaftOptions:
     inflight_bytes_max: int = 4 << 20
     append_bytes_max: int = 1 << 20
     turn_appends_max: int = 4
-    apply_bytes_max: int = 1 << 20
+    apply_bytes_max: int = 256 << 10
     entries_max: int = 512
     uncommitted_bytes_max: int = 32 << 20
     quiesce_ticks: int = 4

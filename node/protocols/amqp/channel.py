@@ -278,14 +278,14 @@ class AmqpChannel:
                 except Exception as failure:
                     self._fail(failure, method_ids(self._current))
             self._release_current()
+            if backlog and executed >= _COMMANDS_PER_TURN:
+                executed = 0
+                await asyncio.sleep(0)
             if self.has_failed or not backlog:
                 break
             self._current, self._current_bytes = backlog[0][0], _size_of(backlog[0])
             executed += 1 + (len(backlog[0][0]) + len(backlog[0][1])) // _TABLE_BYTES_PER_COMMAND
             self._waiting = self._try(backlog.popleft())
-            if self._waiting is None and executed >= _COMMANDS_PER_TURN:
-                executed = 0
-                await asyncio.sleep(0)
         if self.is_open and (self.has_failed or self._is_ending):
             await self._release()
         if self._failure is not None:
