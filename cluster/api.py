@@ -204,14 +204,7 @@ class Cluster:
         self._initial_peers = InitialPeers(
             me=me, peers=bootstrap.initial_peers, calls=self.calls, controller=self.controller
         )
-        self._resumption = Resumption(
-            me,
-            host,
-            self.controller,
-            self.recovery,
-            has_peers=len(bootstrap.initial_peers) > 1,
-            restart_with=self._restart_with_controller_replica,
-        )
+        self._resumption = Resumption(me, host, self.controller, self.recovery)
         self._claims = Claims(
             me, host, self.controller, self._founding, self._write_membership, platform.failed
         )
@@ -269,7 +262,14 @@ class Cluster:
         self._tasks.start(self.reconciler.run(), name="reconciler")
         self._tasks.start(self._balance.run(), name="leader-balance")
         if self.host.salvage_marks.below:
-            self._tasks.start(self._resumption.run(), name="resumption")
+            self._tasks.start(self._resume(), name="resumption")
+
+    async def _resume(self) -> None:
+        has_peers = len(self._bootstrap.initial_peers) > 1
+        if replica_id := await self._resumption.resume_controller(has_peers=has_peers):
+            self._restart_with_controller_replica(replica_id)
+        else:
+            await self._resumption.resume_partitions()
 
     async def await_stranded(self) -> None:
         """Returns when this empty node cannot expect to join its cluster; see Founding."""

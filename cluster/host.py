@@ -105,8 +105,7 @@ class Host:
         self._awake = self._clocks.awake
         self._collected: list[Group] = []  # groups in the batch that is being flushed
         self._turn_scheduled = self._flushing = self._stopped = False
-        self._ticks = 0
-        self._open_bytes = 0  # the `work_bytes` of the turns in the engine's open batch
+        self._ticks = self._open_bytes = 0  # The latter is the `work_bytes` in the open batch.
         self._loop = asyncio.get_running_loop()
         self._outbox = Outbox(
             self.peers, transport, self.time, posted_bytes_max=options.posted_bytes_max

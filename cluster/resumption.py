@@ -7,8 +7,7 @@ better copy to wait for, and is recovered. Any other group waits for an operator
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable
+from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -24,12 +23,11 @@ from cluster.recovery import Recovery, RecoveryRefused
 from cluster.tasks import TaskGroup
 from cluster.v1 import calls_pb2 as pb
 
-logger = logging.getLogger(__name__)
-
 _CONFIRM = peer_method("resumption.confirm", pb.RecoveryRequest, Empty)
 _CONFIRM_TIMEOUT_S = 3.0
 _INTERVAL_S = 0.1
 _AT_ONCE = 64
+_RETRIED = (ControllerUnavailable, PeerError, RecoveryRefused)
 
 
 class ControllerReplaced(Exception):
@@ -37,36 +35,39 @@ class ControllerReplaced(Exception):
 
 
 class Resumption:
-    """`has_peers` says whether the settings name another node, which a damaged catalog may not.
-    `restart_with` receives the id of a new controller replica."""
+    """Resumes this node's replicas, and confirms leaderships for those of other nodes."""
 
     def __init__(
-        self,
-        me: c.Announcement,
-        host: Host,
-        controller: ControllerAccess,
-        recovery: Recovery,
-        *,
-        has_peers: bool,
-        restart_with: Callable[[int], None],
+        self, me: c.Announcement, host: Host, controller: ControllerAccess, recovery: Recovery
     ) -> None:
         self._me = me
         self._host = host
         self._controller = controller
         self._catalog = controller.catalog
         self._recovery = recovery
-        self._has_peers = has_peers
-        self._restart_with = restart_with
         host.calls.serve(_CONFIRM, self._confirm_leadership)
 
-    async def run(self) -> None:
-        """Returns when no replica counts as salvaged. The controller's comes first, because the
-        others depend on a current catalog."""
-        host, me = self._host, self._me
-        controller = host.groups[CONTROLLER_GROUP_ID]
-        while controller.is_salvaged or not self._controller.has_refreshed:
-            await self._attempt(controller)
+    async def resume_controller(self, *, has_peers: bool) -> int:
+        """Returns 0 when the catalog is current, or the id of the replica to restart with.
+
+        `has_peers` says whether the settings name another node, which a damaged catalog may not.
+        """
+        group = self._host.groups[CONTROLLER_GROUP_ID]
+        while group.is_salvaged or not self._controller.has_refreshed:
+            with suppress(*_RETRIED):
+                if not group.is_salvaged:
+                    await self._controller.refresh()
+                    continue
+                if self._controller.leader_node:
+                    return await self._replace_controller_replica()
+                if not (has_peers or self._me.parent_id):
+                    await self._recover_if_local(CONTROLLER_GROUP_ID)
             await asyncio.sleep(_INTERVAL_S)
+        return 0
+
+    async def resume_partitions(self) -> None:
+        """Returns when no replica counts as salvaged. The catalog must be current."""
+        host, me = self._host, self._me
         if host.salvage_marks.covers_every_id:
             host.salvage_marks.limit(self._catalog.counters.next_replica_id)
         assigned = self._catalog.replicas_on(me.node_id, me.incarnation)
@@ -99,34 +100,29 @@ class Resumption:
         return len(machines) == 1
 
     async def _attempt(self, group: Group) -> None:
-        try:
-            if not group.is_salvaged:
-                await self._controller.refresh()
-            elif self._host.peers.leader_of(group.group_id) is not None:
-                await self._replace(group)
+        with suppress(*_RETRIED):
+            if leader := self._host.peers.leader_node(group.group_id):
+                request = pb.RecoveryRequest(group_id=group.group_id)
+                await self._host.calls.ask(leader, _CONFIRM, request, timeout_s=_CONFIRM_TIMEOUT_S)
+                command = c.ReplaceReplica(group_id=group.group_id, replica_id=group.replica_id)
+                await self._controller.propose(command)
             else:
                 await self._recover_if_local(group.group_id)
-        except (ControllerUnavailable, PeerError, RecoveryRefused) as error:
-            logger.debug("group %d: its salvaged replica waits: %s", group.group_id, error)
 
-    async def _replace(self, group: Group) -> None:
-        if group.group_id != CONTROLLER_GROUP_ID:
-            leader = self._host.peers.leader_node(group.group_id)
-            request = pb.RecoveryRequest(group_id=group.group_id)
-            await self._host.calls.ask(leader, _CONFIRM, request, timeout_s=_CONFIRM_TIMEOUT_S)
-            command = c.ReplaceReplica(group_id=group.group_id, replica_id=group.replica_id)
-            await self._controller.propose(command)
-            return
-        # The local catalog no longer advances, and may even have the wrong id for this replica.
-        old = await self._controller.ask_leader(c.RegisterMember(member=self._me))
-        if isinstance(old, c.MemberRegistered):
-            replica_id = old.controller_replica_id
-            command = c.ReplaceReplica(group_id=CONTROLLER_GROUP_ID, replica_id=replica_id)
-            await self._controller.ask_leader(command)
-            new = await self._controller.ask_leader(c.RegisterMember(member=self._me))
-            if isinstance(new, c.MemberRegistered) and new.controller_replica_id != replica_id:
-                self._restart_with(new.controller_replica_id)
-                await asyncio.Future()
+    async def _replace_controller_replica(self) -> int:
+        """The local catalog no longer advances, and may even have the wrong id for the replica."""
+        old = await self._controller_replica_id()
+        command = c.ReplaceReplica(group_id=CONTROLLER_GROUP_ID, replica_id=old)
+        await self._controller.ask_leader(command)
+        if (new := await self._controller_replica_id()) == old:
+            raise RecoveryRefused("the controller has kept the replica")
+        return new
+
+    async def _controller_replica_id(self) -> int:
+        reply = await self._controller.ask_leader(c.RegisterMember(member=self._me))
+        if not isinstance(reply, c.MemberRegistered):
+            raise RecoveryRefused("this node is no longer a member")
+        return reply.controller_replica_id
 
     async def _confirm_leadership(self, request: pb.RecoveryRequest) -> Empty:
         """A quiesced leader does not notice that its majority now consists of salvaged replicas.
@@ -142,8 +138,6 @@ class Resumption:
     async def _recover_if_local(self, group_id: int) -> None:
         row, is_controller = self._catalog.group(group_id), group_id == CONTROLLER_GROUP_ID
         if row is None or not self._is_local(row):
-            return
-        if is_controller and (self._has_peers or self._me.parent_id):
             return
         node_id = await self._recovery.choose(group_id)
         if not is_controller:

@@ -183,11 +183,9 @@ class Node:
         """Raises StartupError."""
         config = self.config
         folder = self.folder = _open_folder(config, self._supervision)
-        if folder.lost_durable_data:
-            logger.critical(
-                "durable data was lost, this node rejoins as a new incarnation: %s",
-                folder.lost_durable_data,
-            )
+        if reason := folder.lost_durable_data:
+            text = "durable data was lost, this node rejoins as a new incarnation: %s"
+            logger.critical(text, reason)
         self._unreplaced = set_aside.unreplaced(folder.path)
         identity = Identity(
             node_id=config.node_id,

@@ -63,6 +63,7 @@ def families() -> list[Metric]:
         replicas=lambda: (),
         is_ready=lambda: True,
         disk_full=lambda: False,
+        set_aside_bytes=lambda: 0,
         inflight_bytes=lambda: 0,
         held_requests=lambda: 0,
         tls=SimpleNamespace(
