@@ -1,5 +1,6 @@
 """Runs seeds of the rights simulation, and shows that it finds planted defects."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -17,7 +18,10 @@ from tests.tiers import tiered
 _allows = Authorizer.allows
 # Each defect has the attribute that it replaces, the protocol to use, and the rule that must break.
 DEFECTS = {
-    "filters are ignored": (coverage, "is_excluded", lambda *_: False, "redis", "shows LOG-US"),
+    "filters are ignored": (
+        *(coverage.PacedFilter, "excludes", lambda *_: asyncio.sleep(0, result=False)),
+        *("redis", "shows LOG-US"),
+    ),
     "listings are not filtered": (
         RequestContext,
         "may_list",
