@@ -230,8 +230,9 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
 
     `delivery_count` includes the delivery for which the record is being selected.
     """
-    details = _details_of(record)
-    headers = {header.name: header for header in reversed(record.headers)}
+    data, listed = record.protocol_data, record.headers[::-1]
+    details = _details_in(data)
+    headers = {header.name: header for header in listed}
 
     def lookup(name: str) -> object:
         if name.startswith("JMS"):
@@ -251,8 +252,8 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
         letter = details.letters.get(name)
         return value if letter is None else _narrowed(value, letter)
 
-    details_us = min(len(record.protocol_data) // _DETAILS_BYTES_PER_US, _DETAILS_US_MAX)
-    return Values(lookup, 2 + len(record.headers) + details_us)
+    details_us = len(data) // _DETAILS_BYTES_PER_US
+    return Values(lookup, 2 + len(listed) + min(details_us, _DETAILS_US_MAX))
 
 
 def _well_known_text(
@@ -316,7 +317,10 @@ DELIVERY_IDENTIFIERS = frozenset({"JMSRedelivered", "JMSXDeliveryCount"})
 
 
 def _details_of(record: pb.Record) -> _Details | None:
-    data = record.protocol_data
+    return _details_in(record.protocol_data)
+
+
+def _details_in(data: bytes) -> _Details | None:
     if data[:1] != JMS_PROTOCOL:
         return None
     return (_cached_details if len(data) <= _CACHED_DETAILS_BYTES_MAX else _parsed_details)(data)

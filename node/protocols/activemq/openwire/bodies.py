@@ -60,15 +60,24 @@ def body_steps(message: Message, content: bytes, is_compressed: bool) -> Steps[N
         message.body = b"".join((yield from converted(content, _standard, 4)))
 
 
-def content_of(message: Message) -> Steps[list[bytes] | None]:
-    """Returns the content in pieces. It yields only for a costly text."""
+def is_slow_text(message: Message) -> bool:
+    """Returns whether the content needs `text_pieces` instead of `content_of`."""
+    body = message.body
+    if body is None or len(body) <= _QUICK_BYTES or message.body_type is not _TEXT:
+        return False
+    return not body.isascii() or 0 in body
+
+
+def content_of(message: Message) -> bytes | None:
     body = message.body
     if body is None or message.body_type is not _TEXT:
-        return None if body is None else [body]
-    if len(body) <= _QUICK_BYTES or (body.isascii() and 0 not in body):
-        pieces = [from_utf8(body) if len(body) <= _QUICK_BYTES else body]
-    else:
-        pieces = yield from converted(body, from_utf8)
+        return body
+    text = from_utf8(body)
+    return INT.pack(len(text)) + text
+
+
+def text_pieces(message: Message) -> Steps[list[bytes]]:
+    pieces = yield from converted(message.body or b"", from_utf8)
     return [INT.pack(sum(map(len, pieces))), *pieces]
 
 

@@ -17,7 +17,13 @@ from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.addresses import destination_bytes, destination_of
-from node.protocols.activemq.openwire.bodies import BODY_TYPES, content_of, is_compressed_body
+from node.protocols.activemq.openwire.bodies import (
+    BODY_TYPES,
+    content_of,
+    is_compressed_body,
+    is_slow_text,
+    text_pieces,
+)
 from node.protocols.activemq.openwire.command_codec import (
     decode_frame,
     read_nested,
@@ -29,6 +35,7 @@ from node.protocols.activemq.openwire.encoding import (
     LONG,
     NULL,
     WireReader,
+    write_byte_array,
     write_text,
 )
 from node.protocols.activemq.openwire.errors import MalformedFrame
@@ -203,8 +210,13 @@ def dispatch_steps(
 ) -> Steps[bytes]:
     """Takes the encoded ConsumerId. The tag becomes the broker's sequence number in the id."""
     destination = destination_bytes(message.destination)
-    content = yield from content_of(message)
-    properties = (yield from map_pieces(message.properties)) if message.properties else None
+    if is_slow_text(message):
+        content = _byte_array((yield from text_pieces(message)))
+    else:
+        content = write_byte_array(content_of(message))
+    properties = NULL
+    if message.properties:
+        properties = _byte_array((yield from map_pieces(message.properties)))
     text, identity = message_id
     count = INT.pack(redeliveries)
     original, reply_to = message.original_destination, message.reply_to
@@ -231,8 +243,8 @@ def dispatch_steps(
             NULL if reply_to is None else destination_bytes(reply_to),
             LONG.pack(message.timestamp_ms),
             NULL if message.type is None else write_text(message.type),
-            *_byte_array(content),
-            *_byte_array(properties),
+            content,
+            properties,
             structure,
             b"\0\1" if message.extra and is_compressed_body(message) else b"\0\0",
             count,
@@ -246,8 +258,8 @@ def dispatch_steps(
     return _DISPATCH_HEAD.pack(len(rest) + 6, c.MessageDispatch.TYPE) + rest
 
 
-def _byte_array(pieces: list[bytes] | None) -> tuple[bytes, ...]:
-    return (NULL,) if pieces is None else (b"\1", INT.pack(sum(map(len, pieces))), *pieces)
+def _byte_array(pieces: list[bytes]) -> bytes:
+    return write_byte_array(b"".join(pieces))
 
 
 # --- acknowledgements
