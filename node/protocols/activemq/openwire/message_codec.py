@@ -55,6 +55,7 @@ _NO_COMMAND = bytes(5)
 _AFTER_USER = bytes(19)
 _SINGLE_ACK_END = Struct(">qix")
 _DISPATCH_HEAD = Struct(">ib5x")
+_COPIED_BYTES_MAX, _COPIED_BYTES_PER_US = 1 << 20, 500  # A larger frame is copied in two steps.
 
 H = TypeVar("H")
 
@@ -213,8 +214,8 @@ def dispatch_steps(
     if is_slow_text(message):
         content = _byte_array((yield from text_pieces(message)))
     else:
-        content = write_byte_array(content_of(message))
-    properties = NULL
+        content = [write_byte_array(content_of(message))]
+    properties = [NULL]
     if message.properties:
         properties = _byte_array((yield from map_pieces(message.properties)))
     text, identity = message_id
@@ -243,8 +244,8 @@ def dispatch_steps(
             NULL if reply_to is None else destination_bytes(reply_to),
             LONG.pack(message.timestamp_ms),
             NULL if message.type is None else write_text(message.type),
-            content,
-            properties,
+            *content,
+            *properties,
             structure,
             b"\0\1" if message.extra and is_compressed_body(message) else b"\0\0",
             count,
@@ -255,11 +256,13 @@ def dispatch_steps(
             count,
         )
     )
+    if len(rest) > _COPIED_BYTES_MAX:
+        yield len(rest) // _COPIED_BYTES_PER_US
     return _DISPATCH_HEAD.pack(len(rest) + 6, c.MessageDispatch.TYPE) + rest
 
 
-def _byte_array(pieces: list[bytes]) -> bytes:
-    return write_byte_array(b"".join(pieces))
+def _byte_array(pieces: list[bytes]) -> list[bytes]:
+    return [b"\1", INT.pack(sum(map(len, pieces))), *pieces]
 
 
 # --- acknowledgements
