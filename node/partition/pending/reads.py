@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from itertools import islice
 
@@ -146,21 +147,28 @@ def _claim_idle(
 def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pending]:
     """Returns up to `count` claimable entries with the lowest stamps, and changes nothing."""
     group, machine = context.group, context.machine
-    # An item stands for a chunk until it is opened, and then for one of the chunk's entries.
-    heap: list[tuple[int, int, int, Chunk]] = [
-        (chunk.oldest, chunk.offsets[0], -1, chunk)
+
+    def claimable(chunk: Chunk) -> Iterator[tuple[int, int, int]]:
+        base, stamps = chunk.offsets[0], chunk.stamps
+        stored = machine.stored_bits(base, chunk.offsets[-1] + 1 - base)
+        for at in sorted(range(len(chunk)), key=stamps.__getitem__):
+            if stamps[at] > stamp_max:
+                return
+            if stored >> (offset := chunk.offsets[at]) - base & 1 and offset not in group.staged:
+                yield stamps[at], offset, at
+
+    # An item stands for a chunk until it is opened, and then for the chunk's oldest entry left.
+    heap = [
+        (chunk.oldest, chunk.offsets[0], -1, chunk, claimable(chunk))
         for chunk in group.pending.chunks_from(machine.first_offset)
         if chunk.oldest <= stamp_max
     ]
     heapify(heap)
     found: list[Pending] = []
     while heap and len(found) < count:
-        _, base, at, chunk = heappop(heap)
+        _, _, at, chunk, rest = heappop(heap)
         if at >= 0:
             found.append(chunk[at])
-            continue
-        stored = machine.stored_bits(base, chunk.offsets[-1] + 1 - base)
-        for at, (stamp, offset) in enumerate(zip(chunk.stamps, chunk.offsets, strict=True)):
-            if stamp <= stamp_max and stored >> offset - base & 1 and offset not in group.staged:
-                heappush(heap, (stamp, offset, at, chunk))
+        if (following := next(rest, None)) is not None:
+            heappush(heap, (*following, chunk, rest))
     return found
