@@ -50,6 +50,7 @@ _PUBLIC_REASONS: dict[str, str] = {
     c.CatalogReason.GROUP_NOT_FOUND: "TOPIC_NOT_FOUND",  # A topic has all its groups or none.
     c.CatalogReason.NOT_FOUNDED: "NO_LEADER",  # The first entry is not written yet.
     c.CatalogReason.MEMBER_GONE: "OPERATION_CONFLICT",
+    c.CatalogReason.MEMBER_NEEDED: "OPERATION_CONFLICT",
     c.CatalogReason.MACHINE_VERSION: "OPERATION_CONFLICT",
     c.CatalogReason.STALE: "OPERATION_CONFLICT",  # after retries until the deadline
 }

@@ -12,8 +12,10 @@ from typing import Any, cast
 
 from node.api.context import RequestContext
 from node.api.ticket import Ticket
+from node.api.work import PacedWork
 from node.auth.options import AuthMode
 from node.config import NodeConfig
+from node.consume.queue.scheduling.budget import WorkBudget
 from node.observability.counters import NodeCounters
 from node.protocols.connection.listener import Port
 from node.protocols.connection.registry import ConnectionRegistry
@@ -84,6 +86,9 @@ class _NoStreams:
     def partitions(self, *_: object) -> int:
         return 0
 
+    def deleted_at_once(self, _topic: str) -> int:
+        return 100
+
     def known_topics(self, *_: object) -> list[object]:
         return []
 
@@ -106,6 +111,7 @@ def check_connection(data: bytes) -> bool:
             admin=SimpleNamespace(stream_keys=streams, topology=streams),
             stream_entries=streams,
             stream_groups=streams,
+            work=PacedWork(WorkBudget()),
         )
         node = ServerParts(
             config=_CONFIG,

@@ -563,16 +563,17 @@ class Admin(ServiceCalls):
         subscription: str = "",
         *,
         node_id: int = 0,
-        range_ms: int = 3_600_000,
-        end_ms: int = 0,
+        range_ms: Duration = 3_600_000,
+        timestamp_ms: int = 0,
     ) -> pb.GetStatisticsHistoryResponse:
-        """Returns past rates, latencies and backlogs of the cluster, or of one of its parts."""
+        """Returns past rates, latencies and backlogs of the cluster, or of one of its parts.
+        The range ends at `timestamp_ms`, or now if that is 0."""
         request = pb.GetStatisticsHistoryRequest(
             topic=topic,
             subscription=subscription,
             node_id=node_id,
-            range_ms=range_ms,
-            end_ms=end_ms,
+            range_ms=milliseconds("range_ms", range_ms),
+            end_ms=timestamp_ms,
         )
         return await self._call(methods.GET_STATISTICS_HISTORY, request)
 

@@ -61,6 +61,9 @@ class ConnectionLink(Protocol):
     def user(self) -> str: ...
 
     @property
+    def output(self) -> Output: ...
+
+    @property
     def is_writable(self) -> bool:
         """Deliveries must stop while this is false. `ConsumingSide.resume` is called afterwards."""
 

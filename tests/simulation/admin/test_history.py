@@ -88,9 +88,9 @@ async def test_an_incident_shows_in_every_scope_and_range(cluster, client):
     assert max(figures(day)["backlog_records"]) == 50
     recent = await ask("jobs", range_ms=60_000)
     assert figures(recent)["backlog_records"] == [0] * 6
-    earlier = await ask("jobs", range_ms=60_000, end_ms=recent.now_ms - 70_000)
+    earlier = await ask("jobs", range_ms=60_000, timestamp_ms=recent.now_ms - 70_000)
     assert max(figures(earlier)["backlog_records"]) == 50
-    for wrong in ({"range_ms": DAY_MS + 1}, {"end_ms": -1}, {"subscription": "q"}):
+    for wrong in ({"range_ms": DAY_MS + 1}, {"timestamp_ms": -1}, {"subscription": "q"}):
         with pytest.raises(QuorumqError, match=r"range_ms|end_ms|topic"):
             await ask(**wrong)
 

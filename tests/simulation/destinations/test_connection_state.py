@@ -136,7 +136,7 @@ async def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter(clus
 
 
 @simulated()
-async def test_a_full_exclusive_queue_makes_a_dead_letter_only_after_a_commit(cluster):
+async def test_a_full_exclusive_queue_aborts_the_commit_without_a_dead_letter(cluster):
     jms, channel = cluster.jms(), await cluster.channel()
     letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "letters"}
     await channel.declare("letters", durable=True)
@@ -145,8 +145,10 @@ async def test_a_full_exclusive_queue_makes_a_dead_letter_only_after_a_commit(cl
     await jms.send("full", "first")
     jms.client.begin(1)
     await jms.send("full", "second", transaction=1)
-    await jms.client.commit(1)
-    assert await (await jms.subscribe("letters")).bodies(1) == ["second"]
+    with fails(Problem.ROLLED_BACK):
+        await jms.client.commit(1)
+    await jms.send("letters", "marker")
+    assert await (await jms.subscribe("letters")).bodies(1) == ["marker"]
 
 
 @pytest.mark.longer

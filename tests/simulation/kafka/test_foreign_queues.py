@@ -23,7 +23,8 @@ async def teams(setup, user):
     """Returns the queue's creator, and another team with its Kafka client."""
     billing, client = await setup.user("billing", "admin default/billing*"), await user("shop")
     await setup.grant("shop", "admin default/amq.gen-*", "admin default/amq*")
-    await setup.manage.queues.declare_queue(DeclareQueueRequest(name=NAME), billing())
+    request = DeclareQueueRequest(name=NAME)
+    await setup.manage.queues.declare_queue(request, billing(), is_server_named=True)
     return billing, caller(setup.tokens["shop"].secret), client
 
 

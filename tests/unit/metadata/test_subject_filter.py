@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from node.filters.subjects import SubjectTrie
+from node.filters.subjects import SubjectTrie, matches_subject
 
 
 def subject_filter(pattern: str) -> Callable[[str], bool]:
@@ -14,7 +14,13 @@ def subject_filter(pattern: str) -> Callable[[str], bool]:
     trie = SubjectTrie()
     for one in ("#", "a.*", "a.#.c", "a.b.c", pattern):
         trie.add(one)
-    return lambda subject: pattern in trie.match(subject)[0]
+
+    def takes(subject: str) -> bool:
+        matched, _ = trie.match(subject)
+        assert matched is None or (pattern in matched) == matches_subject(pattern, subject)
+        return matches_subject(pattern, subject)
+
+    return takes
 
 
 def test_a_pattern_stays_until_its_last_subscription_is_removed() -> None:
