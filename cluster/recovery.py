@@ -157,7 +157,7 @@ class Recovery:
             raise PeerError("BUSY", str(error)) from error
         _discard_staged_catch_up(group)
         logger.critical(
-            "group %d: replica %d goes on alone, as somebody ordered. Records that only lost"
+            "group %d: replica %d goes on alone after a recovery. Records that only other"
             " replicas had are gone",
             group.group_id,
             group.replica_id,

@@ -210,7 +210,7 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         if node.disk_full:
             room = shown_bytes(node.disk_free_bytes)
             problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
-            problems += [set_aside.describe(node, one) for one in node.set_aside]
+            problems += [set_aside.describe(cluster, node, one) for one in node.set_aside]
         if node.salvaged_replicas:
             problems.append(
                 f"node {node.node_id} has {node.salvaged_replicas:,} replicas that were salvaged"
@@ -290,7 +290,9 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
             f" cannot survive the failure of a node{': ' * bool(names)}{', '.join(names)}. {remedy}"
         )
     for node in cluster.nodes:
-        warnings += [set_aside.describe(node, one) for one in node.set_aside if not node.disk_full]
+        warnings += [
+            set_aside.describe(cluster, node, one) for one in node.set_aside if not node.disk_full
+        ]
     peers = ",".join(f"{node.node_id}={node.peer_endpoint}" for node in cluster.nodes)
     warnings += [
         f"node {node.node_id} has no other node in `peers`. If it loses its disk while the others"

@@ -14,13 +14,15 @@ from quorumq.v1 import admin_pb2 as pb
 _COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
 
 
-def describe(node: pb.NodeInfo, aside: pb.SetAsideDirectory) -> str:
+def describe(cluster: pb.GetClusterResponse, node: pb.NodeInfo, aside: pb.SetAsideDirectory) -> str:
     """Returns one line for `cluster health`."""
     salvage = f" Salvaged with these findings: {'; '.join(aside.findings)}." * bool(aside.findings)
+    advice = f"Delete it with `quorumq cluster delete-set-aside {node.node_id}`"
+    if cluster.counts.leaderless_partitions or not cluster.HasField("controller"):
+        advice = "Keep it until every partition has a leader"
     return (
         f"node {node.node_id} keeps {shown_bytes(aside.size_bytes)} of damaged data in"
-        f" {aside.path} ({aside.reason}).{salvage} Delete it with"
-        f" `quorumq cluster delete-set-aside {node.node_id}`"
+        f" {aside.path} ({aside.reason}).{salvage} {advice}"
     )
 
 

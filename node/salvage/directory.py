@@ -177,13 +177,16 @@ async def _build(
         await engine.sync()
     folder.write_identity(target, identity)
     findings = replicas.findings
-    if rows.lost_batches:
-        text = f"{rows.lost_batches:,} of the latest writes are lost; {replicas.last_writes()}"
-        findings.insert(0, text)
     in_files = damage.findings()
+    if count := rows.lost_batches:
+        findings.insert(0, f"{count:,} of the latest writes are lost; each can hold many records")
+    elif in_files and not findings:
+        findings.append("no record is known to be lost")
     findings += in_files[:_FILE_FINDINGS_MAX]
     if len(in_files) > _FILE_FINDINGS_MAX:
         findings.append(f"and {len(in_files) - _FILE_FINDINGS_MAX:,} more faults in files")
+    if rows.lost_batches:
+        findings += replicas.ends()
     return Salvage(source, identity, findings)
 
 

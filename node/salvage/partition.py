@@ -81,6 +81,20 @@ def salvage_partition(
     return loss
 
 
+def surviving_end(stored: StoredReplica) -> tuple[int, int] | None:
+    """Returns the time of a partition's last batch and the offset after it, if it has records.
+
+    Batches that have no index row yet are counted as if none of them were a repeat.
+    """
+    row = RecordIndex(stored.engine, stored.group_id).last()
+    end = None if row is None else (row.append_time_ms, row.next_offset)
+    applied_index = stored.checkpoint.index if stored.checkpoint else 0
+    for entry in stored.entries(max(applied_index, row.entry_index if row else 0) + 1):
+        if isinstance(append := _command(entry), c.Append) and (end or not applied_index):
+            end = append.stamp.wall_time_ms, (end[1] if end else 0) + append.record_count
+    return end
+
+
 def has_appends(stored: StoredReplica) -> bool:
     return any(isinstance(_command(entry), c.Append) for entry in stored.entries())
 
@@ -183,6 +197,7 @@ class _Replay:
         self._index = index
         self._loss = loss
         self._live_offset: Callable[[int], int] = lambda offset: offset
+        self._term = stored.checkpoint.term if stored.checkpoint and machine.applied_index else 0
         self._has_gap = False
         self._knows_offset = True  # No lost entry lies between the last row and this point.
         self._restored_rows = self._rejected_batches = 0  # since the last surviving row
@@ -208,7 +223,9 @@ class _Replay:
                 self._pass_row(row)
                 row = next(rows, None)
             self._pass(entry.index - 1, machine.next_offset)
-            command = _command(entry)
+            if entry.kind is EntryKind.CONFIGURATION and entry.term > self._term:
+                machine.lost_majority()
+            command, self._term = _command(entry), entry.term
             if not isinstance(command, c.Append):
                 self._apply(entry, command)
             elif not self._has_gap:

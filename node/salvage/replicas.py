@@ -15,11 +15,10 @@ from cluster.salvaged import mark_salvaged
 from node.metadata.catalog import TopicCatalog
 from node.replica.local import REPLICA_IDENTITY
 from node.salvage.catalog import SalvagedCatalog
-from node.salvage.partition import PartitionLoss, has_appends, salvage_partition
+from node.salvage.partition import PartitionLoss, has_appends, salvage_partition, surviving_end
 from node.salvage.replica import StoredReplica
 from node.storage import keys
 from node.storage.folder import FolderIdentity
-from node.storage.record_index import RecordIndex
 
 _RANGES_SHOWN_MAX = 5
 
@@ -27,7 +26,7 @@ _RANGES_SHOWN_MAX = 5
 class Replicas:
     """Repairs the replicas in an engine. `known` is what remains of the node's identity.
 
-    `findings` describes the losses, and `newest_record_ms` dates the last surviving record.
+    `findings` describes the losses.
     """
 
     def __init__(self, engine: Engine, known: FolderIdentity) -> None:
@@ -35,7 +34,7 @@ class Replicas:
         self._known = known
         self._rebuilt: dict[int, int] = {}  # lost entries by replica id
         self.findings: list[str] = []
-        self.newest_record_ms = 0
+        self._ends: list[tuple[int, int, str]] = []  # the time, the next offset, the partition
 
     def repair(self) -> FolderIdentity:
         """Returns the identity under which the node can use the replicas."""
@@ -111,20 +110,20 @@ class Replicas:
             machine_version=group.machine_version,
             queues=[row.subscription_id for row in catalog.queues_of(group.owner)],
         )
-        if (last := RecordIndex(engine, group_id).last()) is not None:
-            self.newest_record_ms = max(self.newest_record_ms, last.append_time_ms)
+        topic = catalog.topic(group.owner)
+        assert topic is not None
+        name = f"{topic.name} {group.partition}"
         if loss is not None:
             self._rebuilt[replica_id] = loss.lost_entries
-            topic = catalog.topic(group.owner)
-            assert topic is not None
-            self.findings += (f"{topic.name} {group.partition}: {one}" for one in _describe(loss))
+            self.findings += (f"{name}: {one}" for one in _describe(loss))
+        if (end := surviving_end(StoredReplica(engine, group_id))) is not None:
+            self._ends.append((*end, name))
 
-    def last_writes(self) -> str:
-        """Describes what a loss of the latest writes means."""
-        if not self.newest_record_ms:
-            return "no record has survived"
-        time = datetime.fromtimestamp(self.newest_record_ms / 1000, UTC)
-        return f"the newest surviving record is from {time:%Y-%m-%dT%H:%M:%SZ}"
+    def ends(self) -> Iterator[str]:
+        """Says where each partition ends, beginning with those that were written last."""
+        for time_ms, offset, name in sorted(self._ends, reverse=True):
+            time = f"{datetime.fromtimestamp(time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+            yield f"{name}: any records from offset {offset} on (after {time}) are not in this copy"
 
 
 def _describe(loss: PartitionLoss) -> Iterator[str]:

@@ -285,8 +285,8 @@ class DataFolder:
         self._identity = FolderIdentity(self._identity.node_id, "", former_cluster_id=former)
         self.lost_durable_data = reason
         _log.critical(
-            "durable data of node %d is gone: %s. It was set aside in %s; the node goes on empty,"
-            " as a new incarnation",
+            "durable data of node %d is gone: %s. It was set aside in %s; the node rejoins"
+            " empty, or salvages it if the cluster has no other copy",
             self._identity.node_id,
             reason,
             aside,

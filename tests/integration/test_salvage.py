@@ -231,6 +231,7 @@ async def test_a_power_failure_costs_only_the_last_writes(damaged, workers):
         await until_none(lacking)
         preview = await quorumq(cluster, "cluster", "recover", "--all", "--dry-run")
         assert "of the latest writes are lost" in preview.out
+        assert "default/archive 0: any records from offset 40 on" in preview.out
         refused = await quorumq(cluster, "cluster", "delete-set-aside", "1", "--yes")
         assert "the controller has no leader" in refused.err
 
