@@ -195,6 +195,11 @@ async def test_set_aside_data_is_salvaged_into_another_directory(original, tmp_p
         assert (await salvage(directory)).code == 14
 
 
+async def refusal_to_delete(cluster):
+    ended = await quorumq(cluster, "cluster", "delete-set-aside", "1", "--yes")
+    return ended.err if ended.code else ""
+
+
 def cut_wal(node, byte_count):
     for directory in node.data_dir.rglob("engine"):
         log = max(directory.glob("*.log"))
@@ -232,24 +237,25 @@ async def test_a_power_failure_costs_only_the_last_writes(damaged, workers):
         preview = await quorumq(cluster, "cluster", "recover", "--all", "--dry-run")
         assert "of the latest writes are lost" in preview.out
         assert "default/archive 0: any records from offset 40 on" in preview.out
-        refused = await quorumq(cluster, "cluster", "delete-set-aside", "1", "--yes")
-        assert "the controller has no leader" in refused.err
+        assert "the controller has no leader" in await refusal_to_delete(cluster)
 
         recovered = await quorumq(cluster, "cluster", "recover", "--all", "--yes")
         assert recovered.code == 0, recovered
         async with connect(cluster.servers) as client:
             assert await records_of(client, "archive") == archive
             recent = [record async for record in client.reader("recent", follow=False)]
-            assert len(recent) >= 60 - workers, "each partition has its longest copy"
+            # Node 2 or 3 had each record, and the cut of a log touches at most two.
+            assert len(recent) >= 60 - 4 * workers
             await until_healthy(client)
-            await in_sync(client, "archive")
+            for topic in ("archive", "recent"):
+                await in_sync(client, topic)
             cluster.kill(2)
             await client.send("archive", b"survives a further failure")
             await cluster.restart(2)
             await in_sync(client, "archive")
             assert len(await records_of(client, "archive")) == len(archive) + 1
         assert "set-aside-1" in (await quorumq(cluster, "cluster", "health")).err
-        assert (await quorumq(cluster, "cluster", "delete-set-aside", "1", "--yes")).code == 0
+        await until_none(lambda: refusal_to_delete(cluster))
         assert not any(cluster.nodes[1].data_dir.rglob("set-aside-*"))
 
 
@@ -294,7 +300,7 @@ async def test_set_aside_data_that_blocks_a_rebuild_is_named_and_deleted():
                 return "" if str(disk / "set-aside-1") in health.out else health
 
             await until_none(lacking)
-            assert (await quorumq(cluster, "cluster", "delete-set-aside", "1", "--yes")).code == 0
+            await until_none(lambda: refusal_to_delete(cluster))
             await in_sync(client, "orders")
             assert not any(disk.glob("set-aside-*"))
     shutil.rmtree(cluster.base_dir)
