@@ -38,6 +38,7 @@ OVERVIEW_POLLS = (
     Poll("GetStatistics", {"max_items": 50}, 2),
     Poll("GetCluster", {}, 5),
     Poll("ListOperations", {"page_size": 20}, 15),
+    Poll("GetStatisticsHistory", {"range_ms": 3_600_000, "end_ms": 0}, 60),
 )
 
 
