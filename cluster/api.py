@@ -102,7 +102,9 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-MEMBERSHIP_KEY = b"\xff" * 8 + b"m"  # outside every group's key range; see node/storage/keys.py
+MEMBERSHIP_KEY = (
+    b"\xff" * 8 + b"m"
+)  # outside every group's key range; see node/store/storage/keys.py
 
 # The controller's entries applied in one turn. Creating a topic of 1,000 partitions is a 4 KiB
 # entry that takes 10 ms to apply.
@@ -113,7 +115,7 @@ Leadership = tuple[int, int]  # node id, term
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Platform:
-    """A node's environment, which is real in node/server.py and virtual in the simulator.
+    """A node's environment, which is real in node/server/node.py and virtual in the simulator.
 
     `failed` is called once when an error must stop the process.
     """

@@ -3,12 +3,12 @@
 Each is a Protocol, so that the simulator can substitute its own implementation. tests/conformance
 checks that both implementations behave alike.
 
-    Engine        an ordered key-value store on one disk      node/storage/engine.py
-    LogStore      one group's log and hard state              node/storage/raft_log.py
-    SnapshotStore one group's durable checkpoint              node/storage/checkpoints.py
-    Machine       one group's replicated state machine        node/replica/store.py, controller
+    Engine        an ordered key-value store on one disk      node/store/storage/engine.py
+    LogStore      one group's log and hard state              node/store/storage/raft_log.py
+    SnapshotStore one group's durable checkpoint              node/store/storage/checkpoints.py
+    Machine       one group's replicated state machine        node/store/replica, controller
     Transport     messages between nodes                      cluster/transport.py
-    Clock         wall and monotonic milliseconds             node/server.py
+    Clock         wall and monotonic milliseconds             node/server/node.py
 
 All of them are used from one event loop on one thread. Only `async` methods suspend.
 """
@@ -461,8 +461,8 @@ class CatchUpChunk:
 
 
 class Receiver(Protocol):
-    """The callbacks of a transport, which run on the event loop. cluster/host.py and node/server.py
-    implement them."""
+    """The callbacks of a transport, which run on the event loop. cluster/host.py and
+    node/server/node.py implement them."""
 
     def receive(self, peer: Peer, envelope: Envelope) -> None: ...
     def peer_connected(self, node_id: int) -> None:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from cluster.interfaces import Engine, WriteBatch
 
-_PREFIX = b"\xff" * 8 + b"v"  # outside every group's key range; see node/storage/keys.py
+_PREFIX = b"\xff" * 8 + b"v"  # outside every group's key range; see node/store/storage/keys.py
 _PREFIX_END = b"\xff" * 8 + b"w"
 _EVERY_ID = 2**64 - 1
 _NEVER = 2**64 - 1

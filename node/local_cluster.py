@@ -6,7 +6,7 @@
         await cluster.restart(2)
 
 Processes end with the one that started them, even when that is killed: each node asks the kernel
-for it (node/cli/serve.py). Start a cluster from a thread that lives as long as the cluster, then.
+for it (see `quorumq serve`). Start a cluster from a thread that lives as long as the cluster, then.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from node.config import ACTIVEMQ_LISTENERS, variable_of
+from node.base.config import ACTIVEMQ_LISTENERS, variable_of
+from node.base.cpus import usable_cpus
+from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_free
-from node.tls.directory import LOOPBACK_HOSTS, TlsDirectory
-from node.workers.cpus import usable_cpus
 
 READY_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 20.0
@@ -32,7 +32,7 @@ _PORTS_FILE = "ports"
 
 
 class LocalCluster:
-    """Node ids are 1, 2, 3, ... `settings` are those of node/config.py for all nodes. Without
+    """Node ids are 1, 2, 3, ... `settings` are those of node/base/config.py for all nodes. Without
     `base_dir` everything is in a temporary folder that is deleted at the end; a folder that is
     given is kept. Not safe for use from several tasks at once.
 

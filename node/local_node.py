@@ -21,8 +21,8 @@ import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2
 
-from node import config
-from node.workers.parent import PARENT_VARIABLE, WORKER_MODULE
+from node.base import config
+from node.server.workers.parent import PARENT_VARIABLE, WORKER_MODULE
 
 SERVICE = "quorumq.v1.MessagingService"  # its health = sees a controller's leader, holds no drain
 _LAST_LINES = 12

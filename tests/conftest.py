@@ -9,7 +9,7 @@ import sys
 import pytest
 from hypothesis import settings
 
-from node.cli.context_file import CONTEXT_VARIABLE, FILE_VARIABLE
+from node.cli.framework.context_file import CONTEXT_VARIABLE, FILE_VARIABLE
 from node.local_node import PORT_SHARE_VARIABLE
 from quorumq.security_options import VARIABLES
 from quorumq.servers import SERVERS_VARIABLE

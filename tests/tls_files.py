@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from node import config
-from node.tls.directory import LOOPBACK_HOSTS, TlsDirectory
-from node.tls.terminator import TlsTerminator
+from node.base import config
+from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
+from node.base.tls.terminator import TlsTerminator
 
 
 def terminator(directory: TlsDirectory, node_id: int, mode: str = "required") -> TlsTerminator:

@@ -47,7 +47,7 @@ def counts(
     """Count the calls, allocations, tasks and system calls that one produce or one job costs on
     the leader, the followers and the client. By default, all kinds of operation are counted."""
     root = checkout or Path(__file__).parents[2]
-    if not (root / "node" / "server.py").exists():
+    if not (root / "node" / "local_cluster.py").exists():
         raise click.BadParameter(f"{root} is not a checkout of quorumq", param_hint="--checkout")
     node_settings = dict(setting.partition("=")[::2] for setting in settings)
 

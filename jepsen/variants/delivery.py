@@ -5,7 +5,7 @@ from __future__ import annotations
 from jepsen.variants import Change, Variant
 
 _OFTEN = "--set=checkpoint_entries_max=200"  # a run is short
-_TURNS, _QUEUES = "node/partition/turn_applier.py", "node/partition/queues.py"
+_TURNS, _QUEUES = "node/partition/queues/turn_applier.py", "node/partition/queues/registry.py"
 _MACHINE = "node/partition/machine.py"
 
 DELIVERY = (

@@ -6,7 +6,7 @@ from jepsen.variants import Change, Variant
 
 _POWER_LOST = ("--nemesis=power-loss-all",)
 _DURING_PAUSES = ("--nemesis=power-loss:during-pauses",)
-_ENGINE = "node/storage/engine.py"
+_ENGINE = "node/store/storage/engine.py"
 _LEADERS_LOST = ("--nemesis=partition:leader,pause:leaders",)
 _CORE, _LEADER, _FOLLOWER, _LOG = (
     f"cluster/raft/{name}.py" for name in ("core", "leader", "follower", "log")
@@ -41,7 +41,7 @@ REPLICATION = (
         _POWER_LOST,
         (
             Change(
-                "node/storage/durability.py",
+                "node/store/storage/durability.py",
                 '            failure = self._attempt(self._flush, "flush")\n',
                 "            _answer(request, None)\n"
                 "            request.done = lambda _: None\n"
@@ -97,7 +97,7 @@ REPLICATION = (
                 "            del error\n",
             ),
             Change(  # otherwise RocksDB itself refuses to go on
-                "node/storage/engine_options.py",
+                "node/store/storage/engine_options.py",
                 "    options.create_if_missing(True)\n",
                 "    options.create_if_missing(True)\n    options.set_paranoid_checks(False)\n",
             ),

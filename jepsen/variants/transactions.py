@@ -5,7 +5,7 @@ from __future__ import annotations
 from jepsen.variants import Change, Variant
 
 _BANK = "--workload=bank"
-_DRIVER = "node/transactions/driver.py"
+_DRIVER = "node/messaging/transactions/driver.py"
 
 TRANSACTIONS = (
     Variant(
@@ -14,7 +14,7 @@ TRANSACTIONS = (
         (_BANK, "--nemesis=kill:one"),
         (
             Change(
-                "node/read/local.py",
+                "node/log/read/local.py",
                 "machine.next_offset if cursor.includes_uncommitted else machine.stable_offset\n",
                 "machine.next_offset\n",
             ),

@@ -7,44 +7,44 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing
 from functools import partial
 
-from node.admin.service import AdminService
-from node.api.admin import AdminApi
-from node.api.admission import AS_REFUSALS, Admission
-from node.api.backup import BackupApi
-from node.api.callers import CallerApi
-from node.api.connections import ClientActivity, ConnectionApi
-from node.api.consuming import ConsumingApi
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.callers import CallerApi
+from node.api.access.producers import ProducerOwnership
+from node.api.access.rules import AccessRule, Rule, denied
+from node.api.access.sessions import own_session
+from node.api.access.ticket import Ticket
+from node.api.admin.calls import AdminApi
+from node.api.admin.connections.calls import ClientActivity, ConnectionApi
+from node.api.admin.security import SecurityApi
+from node.api.admin.service import AdminService
+from node.api.auth.logins import LoginStore
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Action, Permission
+from node.api.auth.quotas import Traffic
+from node.api.auth.service import SecurityAdmin
+from node.api.backup.calls import BackupApi
 from node.api.context import RequestContext
-from node.api.destinations import DestinationApi
-from node.api.groups import GroupApi
-from node.api.log_reading import LogReadingApi
-from node.api.log_writing import LogWritingApi
-from node.api.producers import ProducerOwnership
-from node.api.publishing import PublishApi, PublisherApi
-from node.api.queues import QueueApi
-from node.api.routing import RoutingApi
-from node.api.rules import AccessRule, Rule, denied
+from node.api.destinations.calls import DestinationApi
+from node.api.exchanges.calls import RoutingApi
+from node.api.queues.calls import QueueApi
+from node.api.queues.consuming import ConsumingApi
+from node.api.redis_streams.entries import StreamEntriesApi
+from node.api.redis_streams.groups import StreamGroupApi
 from node.api.schedules import ScheduleApi
-from node.api.security import SecurityApi
-from node.api.sessions import own_session
-from node.api.stream_entries import StreamEntriesApi
-from node.api.stream_groups import StreamGroupApi
-from node.api.ticket import Ticket
-from node.api.transactions import TransactionApi
-from node.auth.logins import LoginStore
-from node.auth.namespace_usage import NamespaceUsage
-from node.auth.permissions import Action, Permission
-from node.auth.quotas import Traffic
-from node.auth.service import SecurityAdmin
-from node.consume.service import ConsumeService
-from node.pending.service import GroupService
-from node.produce.producers import ProducerService
-from node.produce.service import ProduceService
-from node.produce.unary import UnaryProduce
-from node.read.service import Evict, ReadService
-from node.rpc.call import Call, Send
-from node.rpc.errors import bad_request
-from node.transactions.service import TransactionService
+from node.api.topics.groups import GroupApi
+from node.api.topics.log_reading import LogReadingApi
+from node.api.topics.log_writing import LogWritingApi
+from node.api.topics.publishing import PublishApi, PublisherApi
+from node.api.transactions.calls import TransactionApi
+from node.base.rpc.call import Call, Send
+from node.base.rpc.errors import bad_request
+from node.delivery.redis_groups.service import GroupService
+from node.delivery.service import ConsumeService
+from node.log.produce.producers import ProducerService
+from node.log.produce.service import ProduceService
+from node.log.produce.unary import UnaryProduce
+from node.log.read.service import Evict, ReadService
+from node.messaging.transactions.service import TransactionService
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 

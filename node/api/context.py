@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from node.admin.connections.activity import ClientActivity
-from node.auth.authorizer import Authorizer
-from node.auth.credentials import Credentials, Origin
-from node.auth.permissions import ANONYMOUS, Action, Permission, Principal
+from node.api.admin.connections.activity import ClientActivity
+from node.api.auth.authorizer import Authorizer
+from node.api.auth.credentials import Credentials, Origin
+from node.api.auth.permissions import ANONYMOUS, Action, Permission, Principal
 
 DEFAULT_NAMESPACE = "default"
 
@@ -20,7 +20,7 @@ def _no_credentials() -> None:
 
 @dataclass(slots=True)
 class RequestContext:
-    """Accompanies every API call. Services see it as a `node.rpc.call.Call`.
+    """Accompanies every API call. Services see it as a `node.base.rpc.call.Call`.
 
     The first call that is given a context authenticates it and sets `principal`. An adapter whose
     clients log in once per connection passes that principal to later calls.

@@ -7,24 +7,24 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from node.filters.jms_fields import JMS_PROTOCOL
-from node.records.compression import decompressed
-from node.records.deaths import DEATHS_HEADER as DEATHS_HEADER
-from node.records.deaths import deaths_of as deaths_of
-from node.records.delay_header import DELAY_HEADER as DELAY_HEADER
-from node.records.delay_header import stated_delay_ms as stated_delay_ms
-from node.records.ingest import CODEC_ZSTD as CODEC_ZSTD
-from node.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
-from node.records.ingest import HEADERS_MAX as HEADERS_MAX
-from node.records.ingest import HEADERS_PER_BATCH_MAX as HEADERS_PER_BATCH_MAX
-from node.records.ingest import NUMBER_MAX as NUMBER_MAX
-from node.records.ingest import PRIORITY_MAX as PRIORITY_MAX
-from node.records.ingest import RECORDS_MAX as RECORDS_MAX
-from node.records.ingest import RESERVED_PREFIX
-from node.records.ingest import TTL_MS_MAX as TTL_MS_MAX
-from node.records.ingest import BatchLimits as BatchLimits
-from node.records.wire_fields import fields_of as fields_of
-from node.schedules.cron import ACTIVEMQ_PREFIX as ACTIVEMQ_PREFIX
+from node.base.filters.jms_fields import JMS_PROTOCOL
+from node.base.records.compression import decompressed
+from node.base.records.deaths import DEATHS_HEADER as DEATHS_HEADER
+from node.base.records.deaths import deaths_of as deaths_of
+from node.base.records.delay_header import DELAY_HEADER as DELAY_HEADER
+from node.base.records.delay_header import stated_delay_ms as stated_delay_ms
+from node.base.records.ingest import CODEC_ZSTD as CODEC_ZSTD
+from node.base.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
+from node.base.records.ingest import HEADERS_MAX as HEADERS_MAX
+from node.base.records.ingest import HEADERS_PER_BATCH_MAX as HEADERS_PER_BATCH_MAX
+from node.base.records.ingest import NUMBER_MAX as NUMBER_MAX
+from node.base.records.ingest import PRIORITY_MAX as PRIORITY_MAX
+from node.base.records.ingest import RECORDS_MAX as RECORDS_MAX
+from node.base.records.ingest import RESERVED_PREFIX
+from node.base.records.ingest import TTL_MS_MAX as TTL_MS_MAX
+from node.base.records.ingest import BatchLimits as BatchLimits
+from node.base.records.wire_fields import fields_of as fields_of
+from node.messaging.schedules.cron import ACTIVEMQ_PREFIX as ACTIVEMQ_PREFIX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
 

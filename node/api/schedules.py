@@ -6,27 +6,32 @@ from collections.abc import Iterator
 from functools import partial
 
 from cluster import features
-from node.api import schedule_rights as rights
-from node.api.admission import Admission
-from node.api.changes import require
+from node.api.access import schedule_rights as rights
+from node.api.access.admission import Admission
+from node.api.access.changes import require
+from node.api.access.rules import AUTHENTICATED
+from node.api.access.transaction_callers import session_caller
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Permission
+from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
-from node.api.pending_schedules import PendingSchedules
-from node.api.rules import AUTHENTICATED
-from node.api.topology_listing import namespace_in
-from node.api.transaction_callers import session_caller
-from node.auth.namespace_usage import NamespaceUsage
-from node.auth.permissions import Permission
-from node.auth.quotas import Traffic
-from node.metadata.topics.model import Topic, namespace_of
-from node.metadata.topics.names import escape
-from node.records.batches import batch_of
-from node.rpc.call import Deadline
-from node.rpc.errors import bad_request
-from node.rpc.paging import page, token_of
-from node.rpc.produce_request import ReceivedProduce
-from node.schedules.directory import Schedule
-from node.schedules.occurrences import DUE_HEADER, ID_HEADER, NUMBER_HEADER, RECORD_BYTES_MAX
-from node.schedules.service import ScheduleService, schedule_key
+from node.api.exchanges.topology_listing import namespace_in
+from node.api.transactions.pending_schedules import PendingSchedules
+from node.base.records.batches import batch_of
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import bad_request
+from node.base.rpc.paging import page, token_of
+from node.base.rpc.produce_request import ReceivedProduce
+from node.messaging.schedules.directory import Schedule
+from node.messaging.schedules.occurrences import (
+    DUE_HEADER,
+    ID_HEADER,
+    NUMBER_HEADER,
+    RECORD_BYTES_MAX,
+)
+from node.messaging.schedules.service import ScheduleService, schedule_key
+from node.store.metadata.topics.model import Topic, namespace_of
+from node.store.metadata.topics.names import escape
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import schedules_pb2 as pb
 

@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar
 
-from node.consume.queue.scheduling.budget import WorkBudget
-from node.records.steps import Steps, reporting
+from node.base.records.steps import Steps, reporting
+from node.delivery.queue.scheduling.budget import WorkBudget
 
 T = TypeVar("T")
 

@@ -9,11 +9,11 @@ import click
 import uvloop
 from click.shell_completion import get_completion_class
 
-from node.cli.failures import CommandFailed
-from node.cli.given_names import topic_candidates
-from node.cli.session import settings_of
-from node.cli.target import resolve
-from node.rpc.readable_names import readable
+from node.base.rpc.readable_names import readable
+from node.cli.framework.failures import CommandFailed
+from node.cli.framework.given_names import topic_candidates
+from node.cli.framework.session import settings_of
+from node.cli.framework.target import resolve
 from quorumq import Client, QuorumqError
 
 _LOOKUP_TIMEOUT_S = 2.0

@@ -29,7 +29,7 @@ import click
 import uvloop
 
 from cluster.tasks import TaskGroup
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from node.local_node import NodeEnded
 

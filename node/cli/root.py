@@ -15,45 +15,60 @@ from typing import Any
 
 import click
 
-from node.cli import failures, signals, standard_streams
-from node.cli.global_options import add_global_options, global_options
-from node.cli.groups import CommandGroup
+from node.cli.framework import failures, signals, standard_streams
+from node.cli.framework.global_options import add_global_options, global_options
+from node.cli.framework.groups import CommandGroup
 
 COMMANDS = {
-    "serve": ("node.cli.serve", "Run a node."),
-    "dev": ("node.cli.dev", "Run a local development cluster."),
-    "tls": ("node.cli.tls", "Create a CA and issue certificates."),
-    "migrate": ("node.cli.migrate", "Convert a data folder written before the first release."),
-    "salvage": ("node.cli.salvage", "Rebuild a damaged data directory from what is readable."),
-    "topic": ("node.cli.topics", "Create, list, describe, alter and delete topics."),
-    "produce": ("node.cli.produce", "Produce the lines of a file or of standard input."),
-    "read": ("node.cli.read", "Read records from a topic."),
-    "consume": ("node.cli.consume", "Consume records from a subscription."),
-    "record": ("node.cli.record", "Inspect and cancel records."),
-    "subscription": ("node.cli.subscriptions", "Create, inspect and manage subscriptions."),
-    "exchange": ("node.cli.exchanges", "Manage exchanges and publish through them."),
-    "queue": ("node.cli.queues", "Create, list, describe, purge and delete queues."),
-    "group": ("node.cli.consumer_groups", "List, describe and seek Kafka consumer groups."),
-    "binding": ("node.cli.bindings", "Route from exchanges to queues and other exchanges."),
-    "schedule": ("node.cli.schedules", "Publish a record later or repeatedly."),
-    "dlq": ("node.cli.dlq", "List, summarize, redrive and purge dead letters."),
-    "trace": ("node.cli.trace", "Show where a record is and what became of it."),
-    "top": ("node.cli.top", "Show live throughput and backlog."),
-    "lag": ("node.cli.lag", "Show the backlog of subscriptions."),
-    "lease": ("node.cli.leases", "List and release leases."),
-    "session": ("node.cli.consumer_sessions", "List and terminate consumer sessions."),
-    "connection": ("node.cli.connections", "List, describe and close client connections."),
-    "transaction": ("node.cli.transactions", "List, describe and abort transactions."),
-    "cluster": ("node.cli.cluster", "Inspect and administer the cluster."),
-    "backup": ("node.cli.backup", "Back up and restore a running cluster."),
-    "import": ("node.cli.imports", "Recreate the topology of a RabbitMQ cluster."),
-    "user": ("node.cli.users", "Create, list, disable and delete users."),
-    "token": ("node.cli.tokens", "Create, list and revoke API tokens."),
-    "acl": ("node.cli.acls", "Grant, revoke and list access rights."),
-    "quota": ("node.cli.quotas", "Limit principals and namespaces."),
-    "whoami": ("node.cli.whoami", "Show the caller's identity and rights."),
-    "context": ("node.cli.contexts", "Save and switch between clusters and credentials."),
-    "bench": ("node.cli.bench", "Measure the throughput and latency of a cluster."),
+    "serve": ("node.cli.nodes.serve", "Run a node."),
+    "dev": ("node.cli.nodes.dev", "Run a local development cluster."),
+    "tls": ("node.cli.security.tls", "Create a CA and issue certificates."),
+    "migrate": (
+        "node.cli.nodes.migrate",
+        "Convert a data folder written before the first release.",
+    ),
+    "salvage": (
+        "node.cli.nodes.salvage",
+        "Rebuild a damaged data directory from what is readable.",
+    ),
+    "topic": ("node.cli.resources.topics", "Create, list, describe, alter and delete topics."),
+    "produce": ("node.cli.messages.produce", "Produce the lines of a file or of standard input."),
+    "read": ("node.cli.messages.read", "Read records from a topic."),
+    "consume": ("node.cli.messages.consume", "Consume records from a subscription."),
+    "record": ("node.cli.messages.record", "Inspect and cancel records."),
+    "subscription": (
+        "node.cli.resources.subscriptions",
+        "Create, inspect and manage subscriptions.",
+    ),
+    "exchange": ("node.cli.resources.exchanges", "Manage exchanges and publish through them."),
+    "queue": ("node.cli.resources.queues", "Create, list, describe, purge and delete queues."),
+    "group": (
+        "node.cli.resources.consumer_groups",
+        "List, describe and seek Kafka consumer groups.",
+    ),
+    "binding": (
+        "node.cli.resources.bindings",
+        "Route from exchanges to queues and other exchanges.",
+    ),
+    "schedule": ("node.cli.resources.schedules", "Publish a record later or repeatedly."),
+    "dlq": ("node.cli.messages.dlq", "List, summarize, redrive and purge dead letters."),
+    "trace": ("node.cli.messages.trace", "Show where a record is and what became of it."),
+    "top": ("node.cli.activity.top", "Show live throughput and backlog."),
+    "lag": ("node.cli.activity.lag", "Show the backlog of subscriptions."),
+    "lease": ("node.cli.activity.leases", "List and release leases."),
+    "session": ("node.cli.activity.consumer_sessions", "List and terminate consumer sessions."),
+    "connection": ("node.cli.activity.connections", "List, describe and close client connections."),
+    "transaction": ("node.cli.activity.transactions", "List, describe and abort transactions."),
+    "cluster": ("node.cli.nodes.cluster", "Inspect and administer the cluster."),
+    "backup": ("node.cli.backup.command", "Back up and restore a running cluster."),
+    "import": ("node.cli.resources.imports", "Recreate the topology of a RabbitMQ cluster."),
+    "user": ("node.cli.security.users", "Create, list, disable and delete users."),
+    "token": ("node.cli.security.tokens", "Create, list and revoke API tokens."),
+    "acl": ("node.cli.security.acls", "Grant, revoke and list access rights."),
+    "quota": ("node.cli.security.quotas", "Limit principals and namespaces."),
+    "whoami": ("node.cli.security.whoami", "Show the caller's identity and rights."),
+    "context": ("node.cli.security.contexts", "Save and switch between clusters and credentials."),
+    "bench": ("node.cli.nodes.bench", "Measure the throughput and latency of a cluster."),
     "completion": ("node.cli.completion", "Print a shell completion script."),
 }
 # These commands connect to no cluster, so they would silently ignore the global options.
@@ -72,7 +87,7 @@ class LazyCommands(CommandGroup):
         command = importlib.import_module(COMMANDS[cmd_name][0]).command
         assert isinstance(command, click.Command)
         if cmd_name not in _LOCAL_COMMANDS:
-            from node.cli.given_names import accept_given_names  # It imports gRPC.
+            from node.cli.framework.given_names import accept_given_names  # It imports gRPC.
 
             add_global_options(command)
             accept_given_names(command)

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
 from cluster import features
-from node.partition.holes import Hole
-from node.partition.queue_turn import QueueAcks, QueueTurn, SessionOpening
+from node.partition.cleanup.holes import Hole
+from node.partition.queues.turn import QueueAcks, QueueTurn, SessionOpening
 
 # These bound one partition's state. The code that checks a limit describes its effect.
 PRODUCER_WINDOW_BATCHES = 64
@@ -73,7 +73,7 @@ class Reason(StrEnum):
     STALE_PARTITIONS = "STALE_PARTITIONS"
     TRANSACTION_NOT_OPEN = "TRANSACTION_NOT_OPEN"
     LEASE_LOST = "LEASE_LOST"
-    # node/records/ingest.py detects these before a command is proposed.
+    # node/base/records/ingest.py detects these before a command is proposed.
     RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
     MALFORMED_BATCH = "MALFORMED_BATCH"
@@ -156,7 +156,7 @@ class Append:
       session, lease_ms, first (relative to the batch), count. An outdated entry is ignored.
     - `transaction` hides the records until it ends. It requires a `producer` without OPENED rules,
       and excludes dedup ids. With `commits`, storing the batch also commits the transaction.
-    - `entries` chooses the records' entry ids (node/partition/entries), and may refuse some.
+    - `entries` chooses the records' entry ids (node/partition/redis_streams), and may refuse some.
 
     With `dedup_ids`, one for each record, the batch is stored without its repeated and refused
     records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`.
@@ -519,7 +519,7 @@ class Coordinate:
 
 @dataclass(slots=True)
 class ChangeGroup:
-    """Carries commands of Redis clients for one queue (node/partition/pending)."""
+    """Carries commands of Redis clients for one queue (node/partition/redis_groups)."""
 
     stamp: Stamp
     data: bytes

@@ -10,7 +10,7 @@ from cluster import features
 from node.partition.buckets import SUBSCRIPTION_BUCKETS, BucketTable, subscription_bucket
 from node.partition.commands import CommandRefused, DeadLetterOrigin, Reason
 from node.partition.offset_bits import bytes_of, run_bits
-from node.partition.queue import Queue
+from node.partition.queues.queue import Queue
 from node.partition.state import VERSION_BYTE, SegmentReader
 
 _PREFIX = b"origins/"

@@ -15,6 +15,14 @@ from functools import partial
 
 from cluster import features
 from node.partition.append_runs import add_answer, runs_of
+from node.partition.cleanup.compacted import (
+    ABORTED_BYTES_MAX,
+    CHUNK_OFFSETS,
+    CompactedOffsets,
+    skip_gaps,
+)
+from node.partition.cleanup.compaction_progress import CompactionProgress
+from node.partition.cleanup.holes import Hole, Holes
 from node.partition.commands import (
     ADDRESSED,
     CANCELLED_MAX,
@@ -80,27 +88,25 @@ from node.partition.commands import (
     Trimmed,
     check_machine_version,
 )
-from node.partition.compacted import ABORTED_BYTES_MAX, CHUNK_OFFSETS, CompactedOffsets, skip_gaps
-from node.partition.compaction_progress import CompactionProgress
 from node.partition.coordinator.table import CoordinatorTable
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
-from node.partition.entries.aborts import end_entries, forget_earlier_aborts, note_ids
-from node.partition.entries.changes import add_entries, change_entries
-from node.partition.entries.idempotence import IdempotenceWindow
-from node.partition.entries.ids import ID_MAX
-from node.partition.entries.table import EntryTable
 from node.partition.fence import SlotMapFence
-from node.partition.holes import Hole, Holes
-from node.partition.idle_marks import IdleMarks
 from node.partition.imports import StateImport
 from node.partition.offset_bits import offsets_of, run_bits
-from node.partition.pending.steps import change_group
 from node.partition.positions import Positions
 from node.partition.producers import Producers
-from node.partition.queue import QueueContext
-from node.partition.queues import Queues
-from node.partition.redrives import Redrives
+from node.partition.queues.idle_marks import IdleMarks
+from node.partition.queues.queue import QueueContext
+from node.partition.queues.redrives import Redrives
+from node.partition.queues.registry import Queues
+from node.partition.queues.turn_applier import TurnApplier
+from node.partition.redis_groups.steps import change_group
+from node.partition.redis_streams.aborts import end_entries, forget_earlier_aborts, note_ids
+from node.partition.redis_streams.changes import add_entries, change_entries
+from node.partition.redis_streams.idempotence import IdempotenceWindow
+from node.partition.redis_streams.ids import ID_MAX
+from node.partition.redis_streams.table import EntryTable
 from node.partition.state import (
     FORMAT_VERSION,
     FrozenPartition,
@@ -112,7 +118,6 @@ from node.partition.state import (
 from node.partition.time_corrections import TimeCorrections
 from node.partition.transaction_inputs import check_inputs, end_inputs, prepare_inputs
 from node.partition.transactions import OpenTransaction, Transactions
-from node.partition.turn_applier import TurnApplier
 
 _CORE = b"core"
 # format; machine_version; next and first offset; log and wall time; bytes stored ever; highest

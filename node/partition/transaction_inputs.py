@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from node.partition import prepared_acks
 from node.partition.commands import CommandRefused, PositionCommit, Reason
-from node.partition.pending import staged
 from node.partition.positions import Positions
-from node.partition.queue_turn import QueueAcks
-from node.partition.queues import Queues
+from node.partition.queues import prepared_acks
+from node.partition.queues.registry import Queues
+from node.partition.queues.turn import QueueAcks
+from node.partition.redis_groups import staged
 
 
 class Participant(Protocol):

@@ -16,8 +16,8 @@ import quorumq
 from cluster.identity import Identity
 from cluster.peer_server import PeerServer
 from cluster.transport import TcpTransport
-from node.rpc.call import Handler
-from node.rpc.peer_channel import PeerChannel, PeerServices
+from node.base.rpc.call import Handler
+from node.base.rpc.peer_channel import PeerChannel, PeerServices
 from quorumq.channel import CallFailed, Channel, Kind
 from quorumq.errors import QuorumqError
 from quorumq.grpc_channel import GrpcChannel

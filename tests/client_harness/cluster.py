@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from node.records.ingest import BatchLimits, BatchRefused, ingest
-from node.rpc.call import Handler
+from node.base.records.ingest import BatchLimits, BatchRefused, ingest
+from node.base.rpc.call import Handler
 from quorumq import methods
 from quorumq.channel import Method
 from quorumq.v1 import admin_pb2, errors_pb2, messaging_pb2

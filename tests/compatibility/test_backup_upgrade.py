@@ -2,9 +2,9 @@
 
 import pytest
 
-from node.backup.calls import BackupCalls
+from node.base.rpc import backup_methods
+from node.cli.backup.calls import BackupCalls
 from node.local_cluster import LocalCluster
-from node.rpc import backup_methods
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 from quorumq import connect

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.backups import (

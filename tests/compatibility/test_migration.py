@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from node.base.startup import DataFolderInUse, DataFolderUnusable, MigrationRequired
 from node.local_cluster import LocalCluster
 from node.local_node import NodeEnded
-from node.migration.folder import migrate
-from node.startup import DataFolderInUse, DataFolderUnusable, MigrationRequired
-from node.storage import keys
-from node.storage.folder import DataFolder
+from node.store.migration.folder import migrate
+from node.store.storage import keys
+from node.store.storage.folder import DataFolder
 from quorumq import connect
 from tests.compatibility.releases import CURRENT, PROGRAMS, Release, Releases
 from tests.compatibility.stored_data import FREQUENT_CHECKPOINTS, SETTINGS, check_data_survived

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from node.local_cluster import LocalCluster
-from node.migration.folder import migrate
+from node.store.migration.folder import migrate
 from quorumq import connect
 from tests.compatibility.releases import Releases
 from tests.compatibility.stored_data import FREQUENT_CHECKPOINTS, SETTINGS, check_data_survived

@@ -9,9 +9,9 @@ from contextlib import AsyncExitStack
 import pytest
 
 from cluster.frames import address_of
+from node.base.startup import EXIT_OK
+from node.base.tls.directory import LOOPBACK_HOSTS
 from node.local_cluster import LocalCluster
-from node.startup import EXIT_OK
-from node.tls.directory import LOOPBACK_HOSTS
 from quorumq import Client, connect
 from quorumq.errors import TlsMismatch, Unauthenticated
 from tests.compatibility.releases import Releases

@@ -9,8 +9,8 @@ import shutil
 import pytest
 
 from cluster import features
+from node.base.startup import EXIT_OK, WrongVersion
 from node.local_cluster import LocalCluster
-from node.startup import EXIT_OK, WrongVersion
 from quorumq import Client, connect
 from quorumq.errors import TransactionAborted
 from tests.compatibility.releases import REPOSITORY, Release, Releases

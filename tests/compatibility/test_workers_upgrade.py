@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node import startup
+from node.base import startup
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import Releases

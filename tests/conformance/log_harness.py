@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import Entry, EntryKind
-from node.storage import keys
-from node.storage.raft_log import RaftLog
+from node.store.storage import keys
+from node.store.storage.raft_log import RaftLog
 from tests.conformance.storage_backends import Backend
 
 GROUP = 7

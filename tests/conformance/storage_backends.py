@@ -9,7 +9,7 @@ from random import Random
 
 from cluster.interfaces import Engine
 from cluster.raft.messages import Entry, EntryKind
-from node.storage.engine import EngineSettings, RocksEngine
+from node.store.storage.engine import EngineSettings, RocksEngine
 from tests.simulation.memory_engine import MemoryEngine
 
 SMALL = EngineSettings(write_buffer_bytes=4 << 20, block_cache_bytes=4 << 20)

@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 
 from cluster.interfaces import StorageError
-from node.storage.engine import EngineSettings, RocksEngine
+from node.store.storage.engine import EngineSettings, RocksEngine
 
 # Small, so that memtables are flushed and blob files written while it runs.
 SETTINGS = EngineSettings(write_buffer_bytes=1 << 20, block_cache_bytes=1 << 20)

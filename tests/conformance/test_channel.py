@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from node.rpc.call import Handler
+from node.base.rpc.call import Handler
 from quorumq import methods
 from quorumq.channel import CallFailed, Channel
 from quorumq.errors import ConnectionLost, QuorumqError, Unreachable, from_status

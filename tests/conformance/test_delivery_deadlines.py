@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import quorumq
-from node.cli.lag import summed
+from node.cli.activity.lag import summed
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import QUEUE, RUNS, TOPIC, Run, Work

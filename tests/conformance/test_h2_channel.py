@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.rpc.call import Handler
+from node.base.rpc.call import Handler
 from quorumq import h2_connection, methods
 from quorumq.channel import CLUSTER_ID_HEADER, CallFailed
 from quorumq.cluster_pin import WRONG_CLUSTER_TRAILER, ClusterPin

@@ -11,9 +11,9 @@ from random import Random
 import pytest
 
 from cluster.interfaces import StorageError
-from node.storage.engine import RANGE_TOMBSTONES_MAX, EngineSettings, RocksEngine
-from node.storage.reclaim import DELETED_GROUPS_MAX, Reclaimer, ReclaimOptions
-from node.storage.record_index import RecordIndex, RecordRow
+from node.store.storage.engine import RANGE_TOMBSTONES_MAX, EngineSettings, RocksEngine
+from node.store.storage.reclaim import DELETED_GROUPS_MAX, Reclaimer, ReclaimOptions
+from node.store.storage.record_index import RecordIndex, RecordRow
 
 MIB = 1 << 20
 GROUP = 7

@@ -10,8 +10,8 @@ import pytest
 
 from cluster.interfaces import CheckpointMeta
 from cluster.raft.configuration import Configuration
-from node.storage import keys
-from node.storage.checkpoints import CheckpointStore, CorruptCheckpoint
+from node.store.storage import keys
+from node.store.storage.checkpoints import CheckpointStore, CorruptCheckpoint
 from tests.conformance.storage_backends import BACKENDS, Backend
 from tests.simulation.memory_engine import MemoryEngine
 

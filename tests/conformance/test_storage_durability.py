@@ -13,8 +13,8 @@ from random import Random
 import pytest
 
 from cluster.interfaces import CorruptRow, LostDurableData, StorageError
-from node.storage.durability import DurableMark
-from node.storage.engine import EngineSettings, RocksEngine
+from node.store.storage.durability import DurableMark
+from node.store.storage.engine import EngineSettings, RocksEngine
 from tests.conformance.storage_backends import (
     SMALL,
     changed,

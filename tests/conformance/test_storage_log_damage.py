@@ -10,9 +10,9 @@ import pytest
 from cluster.interfaces import CorruptEntry
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import HardState
-from node.storage import keys
-from node.storage.raft_log import RaftLog
-from node.storage.tail_cache import TailBudget
+from node.store.storage import keys
+from node.store.storage.raft_log import RaftLog
+from node.store.storage.tail_cache import TailBudget
 from tests.conformance.log_harness import (
     BIG,
     GROUP,

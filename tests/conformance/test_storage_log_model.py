@@ -14,8 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from cluster.interfaces import CheckpointMeta
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import Entry, EntryKind, HardState
-from node.storage.raft_log import RaftLog
-from node.storage.tail_cache import TailBudget
+from node.store.storage.raft_log import RaftLog
+from node.store.storage.tail_cache import TailBudget
 from tests.simulation.memory_engine import MemoryEngine
 
 GROUP = 3

@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from cluster.interfaces import CorruptRow
-from node.storage import keys
-from node.storage.record_index import RecordIndex, RecordRow
+from node.store.storage import keys
+from node.store.storage.record_index import RecordIndex, RecordRow
 from tests.conformance.storage_backends import BACKENDS, Backend
 from tests.tiers import tiered
 

@@ -26,7 +26,7 @@ from cluster.interfaces import (
 from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
-from node.tls.directory import TlsDirectory
+from node.base.tls.directory import TlsDirectory
 from tests.simulation.loop import VirtualTimeLoop, run_simulation
 from tests.simulation.network import SimNetwork, SimTransport
 from tests.tls_files import terminator

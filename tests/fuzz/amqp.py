@@ -9,11 +9,11 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from node.api.access.ticket import Ticket
+from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
-from node.api.ticket import Ticket
-from node.auth.options import AuthMode
-from node.config import NodeConfig
-from node.observability.counters import NodeCounters
+from node.base.config import NodeConfig
+from node.base.counters import NodeCounters
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import InvalidArgument, queue_config
 from node.protocols.amqp.connection import AmqpConnection, SharedByConnections

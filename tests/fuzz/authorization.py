@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import base64
 
-from node.auth.credentials import BearerToken, Password, parse_authorization
-from node.rpc.errors import RequestRefused
+from node.api.auth.credentials import BearerToken, Password, parse_authorization
+from node.base.rpc.errors import RequestRefused
 from tests.fuzz.target import FuzzTarget
 
 _SECRET = "s3cr3t"

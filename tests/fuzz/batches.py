@@ -10,11 +10,9 @@ from collections.abc import Sequence
 
 import zstandard
 
-from node.partition.append_runs import run_places
-from node.partition.commands import Append, Reason
-from node.records import batches
-from node.records.compression import decompressed
-from node.records.ingest import (
+from node.base.records import batches
+from node.base.records.compression import decompressed
+from node.base.records.ingest import (
     FEATURES,
     NUMBER_MAX,
     PRIORITY_MAX,
@@ -23,7 +21,9 @@ from node.records.ingest import (
     ingest,
     parse,
 )
-from node.records.steps import completed
+from node.base.records.steps import completed
+from node.partition.append_runs import run_places
+from node.partition.commands import Append, Reason
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb

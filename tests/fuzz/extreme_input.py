@@ -18,14 +18,14 @@ import zstandard
 from cluster.frames import Frames
 from cluster.identity import decode_hello
 from cluster.wire import decode_chunk, decode_stream_request
-from node.auth.credentials import parse_authorization
-from node.consume.queue.receipts import subscription_of
-from node.filters.cel import record_filter
+from node.api.auth.credentials import parse_authorization
+from node.base.filters.cel import record_filter
+from node.base.records.batches import split_by_partition
+from node.base.records.ingest import BatchLimits, ingest
+from node.base.records.steps import completed
+from node.delivery.queue.receipts import subscription_of
 from node.protocols.sqs.exchange import REQUEST_BYTES_MAX, SqsRequest
 from node.protocols.sqs.protocol import parse_request
-from node.records.batches import split_by_partition
-from node.records.ingest import BatchLimits, ingest
-from node.records.steps import completed
 from quorumq.v1.records_pb2 import CODEC_ZSTD, RecordBatch
 from tests.fuzz.protobuf_fields import DELIMITED, encode_field
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import cache
 
-from node.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
-from node.filters.subjects import SubjectTrie, matches_subject
+from node.base.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
+from node.base.filters.subjects import SubjectTrie, matches_subject
 from quorumq.v1 import records_pb2 as pb
 from tests.fuzz.target import FuzzTarget
 

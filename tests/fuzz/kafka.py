@@ -15,23 +15,23 @@ from kafka.protocol import admin, consumer, metadata, producer, sasl
 from kafka.record.memory_records import MemoryRecords
 
 from node.api.records import encode_batch
-from node.protocols.kafka.batch_decoder import KafkaBatchDecoder
-from node.protocols.kafka.batch_encoder import encode_steps
-from node.protocols.kafka.batch_format import (
+from node.base.records.compression import decompressed
+from node.base.records.ingest import BatchLimits, BatchRefused, ingest
+from node.protocols.kafka.batches.batch_decoder import KafkaBatchDecoder
+from node.protocols.kafka.batches.batch_encoder import encode_steps
+from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
     HEADER_BYTES,
     KafkaBatchHeader,
     framed,
     parse_header,
 )
+from node.protocols.kafka.batches.decompression import KafkaCodec, decompress
+from node.protocols.kafka.batches.record_details import KafkaHeader
 from node.protocols.kafka.codec import long_body, parse_request
-from node.protocols.kafka.decompression import KafkaCodec, decompress
 from node.protocols.kafka.errors import KafkaRefused
-from node.protocols.kafka.record_details import KafkaHeader
 from node.protocols.kafka.request_check import MalformedRequest
 from node.protocols.kafka.routes import KafkaRoute
-from node.records.compression import decompressed
-from node.records.ingest import BatchLimits, BatchRefused, ingest
 from node.v1.wire_pb2 import Delivery
 from quorumq.v1.records_pb2 import HEADER_TYPE_DOUBLE, Header, Record
 from tests.fuzz.target import FuzzTarget

@@ -15,13 +15,13 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from node.api.access.ticket import Ticket
+from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
-from node.api.ticket import Ticket
 from node.api.work import PacedWork
-from node.auth.options import AuthMode
-from node.config import NodeConfig
-from node.consume.queue.scheduling.budget import WorkBudget
-from node.observability.counters import NodeCounters
+from node.base.config import NodeConfig
+from node.base.counters import NodeCounters
+from node.delivery.queue.scheduling.budget import WorkBudget
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.message import Message, Nested
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
@@ -187,7 +187,7 @@ def check_connection(data: bytes) -> bool:
                 return not server.counted.errors
         raise AssertionError("a task has outlived the connection")
 
-    bugs, logger = BufferingHandler(1_000_000), logging.getLogger("node.rpc.errors")
+    bugs, logger = BufferingHandler(1_000_000), logging.getLogger("node.base.rpc.errors")
     logger.addHandler(bugs)
     try:
         return bool(run_simulation(run, seed=1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from node.auth.credentials import Origin
+from node.api.auth.credentials import Origin
 from node.protocols.connection.proxy_header import (
     HEADER_BYTES_MAX,
     BadProxyHeader,

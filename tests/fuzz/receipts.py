@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from zlib import crc32
 
-from node.consume.queue.receipts import receipts_of, subscription_of, without_receipts
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.receipts import receipts_of, subscription_of, without_receipts
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 from tests.fuzz.target import FuzzTarget

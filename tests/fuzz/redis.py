@@ -10,20 +10,20 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from node.api.access.ticket import Ticket
+from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
-from node.api.ticket import Ticket
 from node.api.work import PacedWork
-from node.auth.options import AuthMode
-from node.config import NodeConfig
-from node.consume.queue.scheduling.budget import WorkBudget
-from node.observability.counters import NodeCounters
+from node.base.config import NodeConfig
+from node.base.counters import NodeCounters
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.scheduling.budget import WorkBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.server import ServerParts
 from node.protocols.redis.parser import CommandParser, ProtocolError
 from node.protocols.redis.server import RedisServer
 from node.protocols.redis.table import COMMANDS
-from node.rpc.errors import RequestRefused
 from tests.fuzz.target import FuzzTarget
 from tests.simulation.loop import run_simulation
 from tests.simulation.redis.harness import WireClient, encode_command
@@ -136,7 +136,7 @@ def check_connection(data: bytes) -> bool:
         assert (server.budget.receiving.total, server.budget.sending.total) == (0, 0)
         return not server.counted.errors
 
-    bugs, logger = BufferingHandler(1_000_000), logging.getLogger("node.rpc.errors")
+    bugs, logger = BufferingHandler(1_000_000), logging.getLogger("node.base.rpc.errors")
     logger.addHandler(bugs)
     try:
         return bool(run_simulation(run, seed=1))

@@ -6,9 +6,9 @@ import math
 
 from google.protobuf.message import DecodeError
 
-from node.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, PropertyValue
-from node.filters.jms_fields import JmsFields, read_fields, selector_lookup, write_fields
-from node.filters.selector import SelectorError, compile_selector
+from node.base.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, PropertyValue
+from node.base.filters.jms_fields import JmsFields, read_fields, selector_lookup, write_fields
+from node.base.filters.selector import SelectorError, compile_selector
 from quorumq.v1 import records_pb2 as pb
 from tests.fuzz.target import FuzzTarget
 

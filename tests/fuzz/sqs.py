@@ -9,6 +9,7 @@ from xml.etree import ElementTree
 
 from google.protobuf.message import DecodeError
 
+from node.base.records.steps import completed
 from node.protocols.sqs import queue_attributes, tags
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.exchange import SqsRequest, error_response, result_response
@@ -17,7 +18,6 @@ from node.protocols.sqs.messages import SqsMessage, from_record, to_record
 from node.protocols.sqs.protocol import parse_request
 from node.protocols.sqs.sending import parse_message
 from node.protocols.sqs.shapes import REQUESTS, Parameters
-from node.records.steps import completed
 from quorumq.v1.records_pb2 import HEADER_TYPE_DOUBLE, Header, Record
 from tests.fuzz.target import FuzzTarget
 

@@ -11,13 +11,13 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from node.api.access.ticket import Ticket
+from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
-from node.api.ticket import Ticket
 from node.api.work import PacedWork
-from node.auth.options import AuthMode
-from node.config import NodeConfig
-from node.consume.queue.scheduling.budget import WorkBudget
-from node.observability.counters import NodeCounters
+from node.base.config import NodeConfig
+from node.base.counters import NodeCounters
+from node.delivery.queue.scheduling.budget import WorkBudget
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
 from node.protocols.activemq.stomp.frames import FatalError, Frame, Version, encode_frame
@@ -152,7 +152,7 @@ def check_connection(data: bytes) -> bool:
         assert (server.budget.receiving.total, server.budget.sending.total) == (0, 0)
         return b"CONNECTED" in client.raw and not server.counted.errors
 
-    bugs, logger = BufferingHandler(1_000_000), logging.getLogger("node.rpc.errors")
+    bugs, logger = BufferingHandler(1_000_000), logging.getLogger("node.base.rpc.errors")
     logger.addHandler(bugs)
     disabled = logging.root.manager.disable
     logging.disable(logging.WARNING)  # The fuzzer disables all levels, which would hide the bugs.

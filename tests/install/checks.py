@@ -19,7 +19,7 @@ import importlib, importlib.util, pkgutil
 
 # These modules are optional. Each may lack the package named here, and nothing else.
 EXTRAS = {
-    "node.backup.s3_store": "boto3",
+    "node.cli.backup.s3_store": "boto3",
     "node.testing": "pytest",
     "quorumq.otel": "opentelemetry",
 }

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.dev_directory import DevLayout
+from node.cli.nodes.dev_directory import DevLayout
 from node.local_node import free_ports, is_free
 from tests.install.checks import running, wait_until
 from tests.install.environments import Environment

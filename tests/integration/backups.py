@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from node.backup import reader
-from node.backup.calls import BackupCalls
-from node.backup.create import BackupCreation
-from node.backup.manifest import Manifest
-from node.backup.restore import BackupRestore, RestoredTopic
-from node.backup.store import FolderStore
-from node.backup.transfer import Pace, TransferProgress
+from node.cli.backup import reader
+from node.cli.backup.calls import BackupCalls
+from node.cli.backup.create import BackupCreation
+from node.cli.backup.manifest import Manifest
+from node.cli.backup.restore import BackupRestore, RestoredTopic
+from node.cli.backup.store import FolderStore
+from node.cli.backup.transfer import Pace, TransferProgress
 from quorumq import Client
 
 Hook = Callable[[Any], Awaitable[None]]

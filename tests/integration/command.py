@@ -8,7 +8,7 @@ import os
 import sys
 from typing import Any, NamedTuple
 
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from tests.integration.forks import run_python
 

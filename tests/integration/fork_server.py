@@ -25,7 +25,7 @@ def preload():
     # Like any command, this sets the variables that gRPC reads when it is imported.
     with contextlib.redirect_stdout(io.StringIO()):
         root.run(["--help"])
-    for name in ("node.server", *(module for module, _ in root.COMMANDS.values())):
+    for name in ("node.server.node", *(module for module, _ in root.COMMANDS.values())):
         importlib.import_module(name)
 
 
@@ -33,7 +33,7 @@ def preload_protocols(arguments):
     """Imports the optional protocols that a node with these arguments would import."""
     for name in re.findall(r"--(http|sqs|kafka|amqp)-listen=", " ".join(arguments)):
         package = importlib.import_module(f"node.protocols.{name}")
-        for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
 
 

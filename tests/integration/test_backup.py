@@ -7,11 +7,11 @@ import pytest
 import pytest_asyncio
 
 from node.api.names import escape
-from node.backup import manifest
-from node.backup.errors import BackupDamaged, BackupFailed
-from node.backup.restore import PRODUCER_ID_MARGIN, discard, unfinished_topics
+from node.base.rpc.backup_methods import IMPORT_CATALOG
+from node.cli.backup import manifest
+from node.cli.backup.errors import BackupDamaged, BackupFailed
+from node.cli.backup.restore import PRODUCER_ID_MARGIN, discard, unfinished_topics
 from node.local_cluster import LocalCluster
-from node.rpc.backup_methods import IMPORT_CATALOG
 from node.v1 import backup_pb2 as pb
 from quorumq import RecordOptions, connect
 from quorumq.errors import QuorumqError, TopicNotFound
@@ -211,7 +211,7 @@ async def test_a_letter_that_is_captured_on_both_sides_appears_twice(client, tmp
 
 
 async def test_backups_are_incremental_and_resume(client, tmp_path, monkeypatch):
-    monkeypatch.setattr("node.backup.partition_copy.CHUNK_BYTES", 1)
+    monkeypatch.setattr("node.cli.backup.partition_copy.CHUNK_BYTES", 1)
     await client.admin.create_topic("big")
     await produce(client, "big", numbered(60, 100_000))
     pages = 0
@@ -241,7 +241,7 @@ async def test_a_trim_during_a_backup_leaves_it_whole(
     client, tmp_path, monkeypatch, pinned_s, first_kept
 ):
     """A capture keeps the records. Once it has been released, the partition is captured again."""
-    monkeypatch.setattr("node.backup.partition_copy.PINNED_S", pinned_s)
+    monkeypatch.setattr("node.cli.backup.partition_copy.PINNED_S", pinned_s)
     await client.admin.create_topic("big")
     await produce(client, "big", numbered(30, 100_000))
     before = await contents(client, "big")

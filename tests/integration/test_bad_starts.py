@@ -1,5 +1,5 @@
 """What a node says when it cannot start: one line that names the reason, and its exit code
-(node/startup.py)."""
+(node/base/startup.py)."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from node import startup
+from node.base import startup
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode, free_ports
-from node.storage.folder import FORMAT_VERSION
+from node.store.storage.folder import FORMAT_VERSION
 from quorumq import connect
 from tests.integration.disks import small_disk
 from tests.integration.load import WITHIN_S

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from node.cli import failures
-from node.cli.lines import LINE_BYTES_MAX
+from node.cli.framework import failures
+from node.cli.messages.lines import LINE_BYTES_MAX
 from node.local_cluster import LocalCluster
 from tests.integration.command import WITHIN_S, begun, quorumq
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from tests.integration.command import WITHIN_S, begun, quorumq
 

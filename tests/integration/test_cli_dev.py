@@ -19,7 +19,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from node.cli import root
-from node.cli.dev_directory import (
+from node.cli.nodes.dev_directory import (
     DEFAULT_PORT,
     OPTIONAL_PORT_OFFSETS,
     PORT_MAX,

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 import quorumq as library
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from tests.integration.command import quorumq
 

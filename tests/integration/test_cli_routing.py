@@ -9,7 +9,7 @@ import shlex
 import pytest
 
 import quorumq as library
-from node.cli import failures
+from node.cli.framework import failures
 from tests.integration.command import quorumq
 
 

@@ -16,8 +16,8 @@ from subprocess import PIPE
 import pytest
 import pytest_asyncio
 
-from node.cli import failures
-from node.cli.context_file import FILE_VARIABLE
+from node.cli.framework import failures
+from node.cli.framework.context_file import FILE_VARIABLE
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.command import WITHIN_S, Ended, quorumq

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from quorumq.v1 import messaging_pb2 as pb
 from tests.integration.command import WITHIN_S, quorumq

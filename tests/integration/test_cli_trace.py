@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.cli import failures
+from node.cli.framework import failures
 from quorumq import TraceState, blocking
 from tests.integration.command import quorumq
 from tests.integration.watching import until_none

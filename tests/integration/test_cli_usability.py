@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from quorumq import Client, Header, Record, RecordOptions
 from quorumq.v1 import records_pb2

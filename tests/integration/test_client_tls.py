@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from node.base.tls.authority import CertificateAuthority, KeyPair
 from node.local_cluster import LocalCluster
-from node.tls.authority import CertificateAuthority, KeyPair
 from quorumq import channel_security, connect, forking
 from quorumq.errors import TlsMismatch, Unauthenticated
 from quorumq.forking import open_channel

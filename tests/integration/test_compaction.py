@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from node.backup import partition_copy
+from node.cli.backup import partition_copy
 from node.local_cluster import LocalCluster
 from node.v1 import backup_pb2 as pb
 from quorumq import connect

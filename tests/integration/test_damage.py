@@ -9,8 +9,8 @@ import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.local_cluster import LocalCluster
-from node.storage import keys
-from node.storage.folder import DataFolder, FolderLimits
+from node.store.storage import keys
+from node.store.storage.folder import DataFolder, FolderLimits
 from quorumq import connect
 from tests.integration.load import WITHIN_S
 from tests.integration.watching import until_none

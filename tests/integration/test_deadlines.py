@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from node.rpc.call import Deadline
+from node.base.rpc.call import Deadline
 
 
 @pytest.mark.parametrize("timeout_s", [0.2, 3.0, 10.0, 12.0, 30.0, 100.0, 600.0])

@@ -27,7 +27,7 @@ main()
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda one: one.name)
 async def test_a_node_that_is_loading_stops_with_code_0(number, tmp_path):
     data = tmp_path / "data"
-    program = ["-c", SIGNALLED_AT_IMPORT, "node.server", str(number.value)]
+    program = ["-c", SIGNALLED_AT_IMPORT, "node.server.node", str(number.value)]
     command = [sys.executable, *program, "serve", "--node-id=1", f"--data-dir={data}"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (ended.returncode, ended.stderr) == (0, "")
@@ -44,7 +44,7 @@ async def test_a_sigterm_that_the_caller_ignores_stays_ignored():
 @pytest.mark.parametrize(
     ("module", "command", "code"),
     [
-        ("node.server", "serve --node-id=1 --data-dir={}", 0),
+        ("node.server.node", "serve --node-id=1 --data-dir={}", 0),
         ("uvloop", "serve --node-id=1 --data-dir={}", 128 + signal.SIGTERM),
         ("uvloop", "topic list", 128 + signal.SIGTERM),
     ],

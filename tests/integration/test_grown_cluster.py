@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from node.cli import failures
+from node.base.startup import WrongDataFolder
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
-from node.startup import WrongDataFolder
 from quorumq import connect
 from tests.integration.load import WITHIN_S
 from tests.integration.test_cli import quorumq

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from node import startup
+from node.base import startup
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
 from quorumq.v1 import admin_pb2

@@ -8,9 +8,9 @@ import itertools
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.demo.follow import Follower
+from node.base.startup import EXIT_OK
+from node.cli.demo.follow import Follower
 from node.local_cluster import LocalCluster
-from node.startup import EXIT_OK
 from quorumq import Client, Reader
 from tests.integration.load import PARTITIONS, ClientLoad, Load, StubLoad
 from tests.integration.stubs import Stubs, stubs

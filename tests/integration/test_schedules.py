@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.cli import failures
+from node.cli.framework import failures
 from quorumq import blocking
 from tests.integration.command import quorumq
 from tests.integration.metrics import metrics

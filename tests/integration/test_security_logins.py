@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from node.auth.failed_logins import USER_FAILURES_BURST
+from node.api.auth.failed_logins import USER_FAILURES_BURST
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from quorumq.errors import PermissionDenied, QuotaReached, Unauthenticated

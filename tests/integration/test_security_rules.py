@@ -8,8 +8,8 @@ import pytest
 import pytest_asyncio
 from google.protobuf.message_factory import GetMessageClass
 
+from node.base.rpc.errors import reason_of
 from node.local_cluster import LocalCluster
-from node.rpc.errors import reason_of
 from quorumq import connect
 from tests.tidy.source import ROOT
 

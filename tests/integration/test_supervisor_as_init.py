@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from node import startup
+from node.base import startup
 from node.local_cluster import LocalCluster
-from node.workers.parent import PARENT_VARIABLE
+from node.server.workers.parent import PARENT_VARIABLE
 from tests.integration.watching import until_none
 
 WITHIN_S = 120.0

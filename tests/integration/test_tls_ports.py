@@ -16,11 +16,11 @@ import pytest
 import pytest_asyncio
 
 from cluster.frames import address_of
+from node.base.startup import EXIT_CONFIG, PortInUse
+from node.base.tls.certificates import read_certificates
+from node.base.tls.directory import TlsDirectory
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode
-from node.startup import EXIT_CONFIG, PortInUse
-from node.tls.certificates import read_certificates
-from node.tls.directory import TlsDirectory
 from quorumq import connect
 from quorumq.v1 import security_pb2, security_pb2_grpc
 from tests.integration.load import WITHIN_S

@@ -12,7 +12,7 @@ import pika
 import pytest
 from confluent_kafka import Producer
 
-from node import startup
+from node.base import startup
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode, free_ports
 from quorumq import Client, connect

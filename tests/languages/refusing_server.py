@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import grpc
 import grpc.aio
 
-from node.rpc.errors import RequestRefused, status_of
+from node.base.rpc.errors import RequestRefused, status_of
 from quorumq.channel import CallFailed
 from quorumq.v1 import messaging_pb2
 

@@ -5,8 +5,8 @@ import os
 import pytest_asyncio
 
 from clients.conformance.driver import running_adapter
+from node.base.tls.directory import TlsDirectory
 from node.local_cluster import LocalCluster
-from node.tls.directory import TlsDirectory
 from quorumq import connect
 from tests.languages.steps import (
     assert_error,

@@ -7,10 +7,10 @@ import stat
 
 import pytest
 
-from node.backup import locks
-from node.cli import failures
+from node.base.rpc import backup_methods
+from node.cli.backup import locks
+from node.cli.framework import failures
 from node.local_cluster import LocalCluster
-from node.rpc import backup_methods
 from node.v1 import backup_pb2 as pb
 from quorumq import connect
 from quorumq.channel import Method
@@ -70,7 +70,7 @@ async def test_records_acknowledged_before_a_backup_survive_load_and_leader_kill
 ):
     """A leader is killed during the backup and another one during the restore. The latter then
     catches up from a checkpoint, and serves the records."""
-    monkeypatch.setattr("node.backup.partition_copy.CHUNK_BYTES", 1)
+    monkeypatch.setattr("node.cli.backup.partition_copy.CHUNK_BYTES", 1)
     topic_id = (await client.admin.create_topic("load", partitions=PARTITIONS)).topic_id
     await produce(client, "load", [os.urandom(100_000)] * 40, partition=0)
     killed = []

@@ -11,7 +11,7 @@ import pytest_asyncio
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from node.cli import failures
+from node.cli.framework import failures
 from node.local_node import free_ports
 from tests.integration.backups import contents, produce
 from tests.integration.command import quorumq

@@ -15,8 +15,8 @@ import yaml
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
 import quorumq
-from node import config
-from node.tls.directory import TlsDirectory
+from node.base import config
+from node.base.tls.directory import TlsDirectory
 from tests.operations.containers import (
     Container,
     Mount,

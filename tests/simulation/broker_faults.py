@@ -160,7 +160,7 @@ class Faults:
             self._fill(node, room_bytes=None)
 
     def _fill(self, node: SimNode, *, room_bytes: int | None) -> None:
-        """As node/storage/disk_watch.py does. None: there is room again."""
+        """As node/store/storage/disk_watch.py does. None: there is room again."""
         if node.broker is not None:
             is_full = room_bytes is not None
             node.disk.full = is_full

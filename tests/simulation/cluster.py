@@ -30,16 +30,16 @@ from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
 from cluster.identity import Identity
 from cluster.interfaces import Receiver, Transport
-from node.broker import Broker, BrokerOptions
-from node.metadata.topics import commands as t
-from node.metadata.topics.topic_settings import FEATURE_LEVEL
-from node.observability.counters import NodeCounters
-from node.replica.local import LocalReplica
-from node.rpc.errors import status_of
-from node.salvage.replicas import Replicas
-from node.services import ServiceOptions, Services
-from node.storage.folder import FolderIdentity
-from node.storage.set_aside import SetAsideData
+from node.base.counters import NodeCounters
+from node.base.rpc.errors import status_of
+from node.server.broker import Broker, BrokerOptions
+from node.server.services import ServiceOptions, Services
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.topic_settings import FEATURE_LEVEL
+from node.store.replica.local import LocalReplica
+from node.store.salvage.replicas import Replicas
+from node.store.storage.folder import FolderIdentity
+from node.store.storage.set_aside import SetAsideData
 from quorumq.testing.in_process import InProcessNetwork, InProcessServer
 from tests.simulation.loop import SimClock
 from tests.simulation.machines import SimMachine, voter_violation
@@ -53,7 +53,7 @@ FORGETTABLE_BATCHES = 20  # the most that `SimNode.crash` can forget
 
 @dataclass
 class SimDisk:
-    """node.admin.cluster.DiskRoom."""
+    """node.api.admin.cluster.DiskRoom."""
 
     free_bytes: int = 6 << 30
     total_bytes: int = 8 << 30

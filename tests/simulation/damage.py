@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from node.replica.local import LocalReplica
-from node.storage import keys
-from node.storage.log_meta import seal, unseal
+from node.store.replica.local import LocalReplica
+from node.store.storage import keys
+from node.store.storage.log_meta import seal, unseal
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.reading_harness import group_of
 

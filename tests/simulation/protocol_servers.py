@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from node.config import NodeConfig
+from node.base.config import NodeConfig
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
 

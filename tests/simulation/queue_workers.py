@@ -12,7 +12,7 @@ from random import Random
 from typing import Any
 
 from cluster.tasks import TaskGroup
-from node.partition.queue import Queue
+from node.partition.queues.queue import Queue
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.errors import QuorumqError

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import grpc
 
-from node.consume.queue.session.session import SETTLES_MAX
-from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
-from node.metadata.topics import subscription_settings, topic_settings
+from node.delivery.queue.session.session import SETTLES_MAX
+from node.delivery.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
+from node.store.metadata.topics import subscription_settings, topic_settings
 from quorumq.v1 import admin_pb2 as pb
 from tests.tidy.source import ROOT
 

@@ -18,11 +18,11 @@ from pathlib import Path
 import click
 import pytest
 
-from node import config, startup
-from node.admin.limits import QUEUE_LIMITS
-from node.cli import failures
+from node.api.admin.limits import QUEUE_LIMITS
+from node.base import config, startup
+from node.base.config_values import parse_bytes
+from node.cli.framework import failures
 from node.cli.root import COMMANDS, cli
-from node.config_values import parse_bytes
 from quorumq.v1 import admin_pb2
 from tests.tidy.source import ROOT, all_sources, product_sources
 

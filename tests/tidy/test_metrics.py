@@ -13,12 +13,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node import testing
-from node.metadata.catalog import TopicCatalog
-from node.observability.counters import FLUSH_BOUNDS, Histogram, NodeCounters
-from node.observability.exposition import NodeCollector
-from node.observability.replica_metrics import replica_metrics
-from node.tls.authority import CertificateAuthority
-from node.workers.monitoring import worker_metrics
+from node.base.counters import FLUSH_BOUNDS, Histogram, NodeCounters
+from node.base.tls.authority import CertificateAuthority
+from node.server.observability.exposition import NodeCollector
+from node.server.observability.replica_metrics import replica_metrics
+from node.server.workers.monitoring import worker_metrics
+from node.store.metadata.catalog import TopicCatalog
 from tests.tidy.source import ROOT
 
 # What follows a metric's name where it is read; a page calls a histogram as a whole by its name.

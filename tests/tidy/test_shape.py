@@ -6,7 +6,7 @@ import re
 import tokenize
 from collections.abc import Iterator
 
-from tests.tidy.rooms import room_of
+from tests.tidy.layers import room_of
 from tests.tidy.source import ROOT, Source, all_sources, product_sources, snippet
 
 FUNCTION_LINES_MAX = 60

@@ -6,9 +6,9 @@ from typing import TypeVar
 
 from cluster.controller import commands as c
 from cluster.controller import model as m
-from node.metadata.catalog import TopicCatalog
-from node.metadata.topics import commands as t
-from node.metadata.topics import model as tm
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import model as tm
 
 ReplyT = TypeVar("ReplyT", bound=c.CatalogReply)
 

@@ -5,7 +5,7 @@ import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-from node.tls.directory import TlsDirectory
+from node.base.tls.directory import TlsDirectory
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -11,9 +11,9 @@ from cluster.interfaces import CheckpointMeta, EngineReader, WriteBatch
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import Entry, EntryKind, InstallSnapshot, Message
 from cluster.raft.state import RaftOptions
-from node.storage.checkpoints import CheckpointStore
-from node.storage.raft_log import RaftLog
-from node.storage.tail_cache import TailBudget
+from node.store.storage.checkpoints import CheckpointStore
+from node.store.storage.raft_log import RaftLog
+from node.store.storage.tail_cache import TailBudget
 from tests.simulation.memory_engine import MemoryEngine
 
 GROUP = 7

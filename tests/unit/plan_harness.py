@@ -6,9 +6,9 @@ from cluster.controller import commands as c
 from cluster.controller import model as m
 from cluster.controller.plan import ClusterView, assign_groups, plan
 from cluster.controller.plan_operations import plan_operations
-from node.metadata.catalog import TopicCatalog
-from node.metadata.topics import commands as t
-from node.metadata.topics import model as tm
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import model as tm
 
 
 class Harness:

@@ -6,11 +6,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from node.partition.holes import Hole, Holes
+from node.partition.cleanup.holes import Hole, Holes
 from node.partition.offset_bits import runs
-from node.partition.queue import Queue
-from node.partition.queue_rows import DroppedRecords, History
-from node.partition.queue_turn import (
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import DroppedRecords, History
+from node.partition.queues.turn import (
     EXPIRE_NOW,
     QueueTurn,
     RecordGroup,

@@ -12,7 +12,7 @@ import structlog
 from bench.cluster import ClusterFailed, LaunchedCluster
 from cluster.interfaces import CorruptEntry
 from jepsen.log_scan import unexpected_exceptions
-from node.observability import logs
+from node.server.observability import logs
 
 FAILING_TESTS = """
 import logging
@@ -21,7 +21,7 @@ import sys
 from node.local_node import LocalNode
 
 def test_in_this_process():
-    logging.getLogger("node.rpc").error("a bug", exc_info=KeyError("in this process"))
+    logging.getLogger("node.base.rpc").error("a bug", exc_info=KeyError("in this process"))
 
 def test_in_a_node_process(tmp_path):
     node = LocalNode(node_id=1, base_dir=tmp_path, settings={}, environment={})
@@ -32,7 +32,7 @@ def test_in_a_node_process(tmp_path):
     node.log_path.unlink()
 
 def test_without_an_exception():
-    logging.getLogger("node.rpc").error("no exception")
+    logging.getLogger("node.base.rpc").error("no exception")
 """
 
 

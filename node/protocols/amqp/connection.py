@@ -15,9 +15,10 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any
 
-from node.api.connections import ConsumerState, TrafficCounts
+from node.api.admin.connections.calls import ConsumerState, TrafficCounts
+from node.api.auth.shares import UserShares
 from node.api.context import RequestContext
-from node.auth.shares import UserShares
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import handshake, sasl
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.channel import AmqpChannel
@@ -34,7 +35,6 @@ from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import HeartbeatTimer
 from node.protocols.connection.intake import InputTooLarge
 from node.protocols.connection.server import ProtocolServer
-from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ChannelInfo, ConnectionInfo
 
 logger = logging.getLogger(__name__)

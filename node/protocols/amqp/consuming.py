@@ -9,9 +9,10 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any
 
 from cluster.tasks import TaskGroupClosing
-from node.api.connections import ConsumerState
-from node.api.consuming import ConsumerConflict, Disposition, MessageSource
-from node.api.named_queues import QueueHandle
+from node.api.admin.connections.calls import ConsumerState
+from node.api.queues.consuming import ConsumerConflict, Disposition, MessageSource
+from node.api.queues.named_queues import QueueHandle
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import errors
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.declarations import REPLY_QUEUE
@@ -27,7 +28,6 @@ from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.queue_lookup import find_queue, owner_of
 from node.protocols.amqp.stalls import watch_for_stall
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import connections_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from node.api.named_queues import QueueLocked
+from node.api.queues.named_queues import QueueLocked
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.arguments import (
     ALTERNATE_EXCHANGE,
     ARGUMENT_OF_FIELD,
@@ -13,7 +14,6 @@ from node.protocols.amqp.arguments import (
     InvalidArgument,
 )
 from node.protocols.amqp.errors import not_found, precondition_failed, queue_locked, resource
-from node.rpc.errors import RequestRefused
 
 RESERVED_PREFIX = "amq."
 REPLY_QUEUE = "amq.rabbitmq.reply-to"

@@ -9,8 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from node.api.consuming import Consumption, MessageSource, SourcedMessage
-from node.api.named_queues import QueueHandle
+from node.api.queues.consuming import Consumption, MessageSource, SourcedMessage
+from node.api.queues.named_queues import QueueHandle
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.errors import precondition_failed
 from node.protocols.amqp.frames import (
     BASIC_CLASS,
@@ -25,7 +26,6 @@ from node.protocols.amqp.frames import (
 )
 from node.protocols.amqp.messages import outgoing
 from node.protocols.amqp.parts import ChannelLink
-from node.rpc.errors import RequestRefused
 
 NO_PREFETCH_LIMIT = 1 << 62
 # Beyond the largest prefetch count, a consumer gets messages only while the node has room.

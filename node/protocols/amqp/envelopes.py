@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from node.api.exchange_publishing import EXCHANGE_HEADER
+from node.api.exchanges.publishing import EXCHANGE_HEADER
 from node.api.records import (
     DEATHS_HEADER,
     HEADERS_MAX,

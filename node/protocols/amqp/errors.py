@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.amqp.vhosts import vhost_of
-from node.rpc.errors import RequestRefused, refused_of
 
 _TEXT_BYTES_MAX = 255
 

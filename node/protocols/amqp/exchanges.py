@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config
 from node.protocols.amqp.declarations import (
@@ -22,7 +23,6 @@ from node.protocols.amqp.errors import (
 from node.protocols.amqp.parts import AmqpParts, ChannelLink
 from node.protocols.amqp.queue_lookup import owns_queue
 from node.protocols.amqp.record_headers import headers_of
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import routing_pb2 as pb
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from node.observability.counters import ProtocolCounters
+from node.base.counters import ProtocolCounters
 from node.protocols.amqp.channel import PUBLISH, AmqpChannel
 from node.protocols.amqp.errors import frame_error
 from node.protocols.amqp.frames import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.api.connections import client_text
+from node.api.admin.connections.calls import client_text
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.errors import not_allowed
 from node.protocols.amqp.options import CHANNELS_MAX, FRAME_BYTES_MAX, FRAME_BYTES_MIN, HEARTBEAT_S

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from node.api.exchange_publishing import EXCHANGE_HEADER
+from node.api.exchanges.publishing import EXCHANGE_HEADER
 from node.api.records import (
     DEATHS_HEADER,
     DELAY_HEADER,

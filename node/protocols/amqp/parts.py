@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
+from node.api.admin.connections.calls import ConsumerState
 from node.api.broker import BrokerApi
-from node.api.connections import ConsumerState
 from node.api.context import RequestContext
-from node.observability.counters import ProtocolCounters
+from node.base.counters import ProtocolCounters
 from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.connection.intake import Intake

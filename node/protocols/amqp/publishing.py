@@ -7,8 +7,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from node.api.exchange_publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
-from node.api.transaction_buffer import TransactionBudget
+from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
+from node.api.transactions.buffer import TransactionBudget
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.blocking import wait_as_blocked
 from node.protocols.amqp.confirms import ConfirmSequence
@@ -18,7 +19,6 @@ from node.protocols.amqp.frames import METHOD_FRAME, content_frames, frame
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.transactions import OpenTransaction, failed_commit
-from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ChannelInfo
 from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record

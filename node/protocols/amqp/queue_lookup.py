@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.api.broker import BrokerApi
-from node.api.named_queues import QueueHandle, QueueLocked, QueueOwner
+from node.api.queues.named_queues import QueueHandle, QueueLocked, QueueOwner
 from node.protocols.amqp.errors import not_found, queue_locked
 from node.protocols.amqp.parts import ConnectionLink, Waiting
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from node.auth.credentials import Credentials, Password
-from node.auth.options import AuthMode
+from node.api.auth.credentials import Credentials, Password
+from node.api.auth.options import AuthMode
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.errors import AmqpError, ReplyCode, access_refused, not_allowed
 from node.protocols.amqp.tables import MalformedTable, decode_table
 from node.protocols.connection.login import (
@@ -12,7 +13,6 @@ from node.protocols.connection.login import (
     credentials_of,
     plain_credentials,
 )
-from node.rpc.errors import RequestRefused
 
 # Client libraries send this when the application has given no credentials.
 GUEST = Password("guest", "guest")

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.deliveries import ChannelConsumer
 from node.protocols.amqp.errors import precondition_failed
 from node.protocols.amqp.parts import ChannelLink
-from node.rpc.errors import RequestRefused
 
 STALLED_S_MAX = 60
 _CHECK_S = 2

@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from node.auth import server_named
+from node.api.auth import server_named
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.declarations import stripped
 from node.protocols.amqp.exchanges import ExchangeMethods
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink
 from node.protocols.amqp.queues import QueueMethods
-from node.rpc.errors import RequestRefused
 
 RETRY_S_MAX = 30.0
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from node.api.exchange_publishing import RoutedMessage
-from node.api.transaction_buffer import BufferFull, TransactionBudget, TransactionBuffer
+from node.api.exchanges.publishing import RoutedMessage
+from node.api.transactions.buffer import BufferFull, TransactionBudget, TransactionBuffer
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.errors import AmqpError, ReplyCode, precondition_failed
-from node.rpc.errors import RequestRefused
 
 
 def failed_commit(refused: RequestRefused) -> AmqpError:

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from typing import Protocol
 
-from node.auth.shares import UserShares
+from node.api.auth.shares import UserShares
 from node.protocols.connection.request_pools import Requester, RequestPools
 from node.protocols.connection.reservations import BodyReservations
 from node.protocols.connection.transit_bytes import TransitBytes

@@ -7,7 +7,7 @@ import ssl
 
 from cluster.peer_tls import NODE_URI_PREFIX, peer_uris
 from cluster.tls_stream import TlsStream
-from node.auth.credentials import ClientCertificate
+from node.api.auth.credentials import ClientCertificate
 
 
 def client_certificate(stream: asyncio.Transport) -> ClientCertificate | None:

@@ -12,8 +12,8 @@ from functools import cached_property
 from typing import cast
 
 from cluster.tls_stream import TlsStream
-from node.api.connections import LiveConnection, TrafficCounts
-from node.auth.credentials import Origin
+from node.api.admin.connections.calls import LiveConnection, TrafficCounts
+from node.api.auth.credentials import Origin
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.connection.intake import Intake, Parser
 from node.protocols.connection.login import Login

@@ -6,16 +6,16 @@ import re
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from node.api.callers import CallerApi
+from node.api.access.callers import CallerApi
+from node.api.auth import scram
+from node.api.auth.credentials import BearerToken, Credentials, Origin, Password
+from node.api.auth.options import AuthMode
+from node.api.auth.permissions import ANONYMOUS
+from node.api.auth.scram_exchange import ScramExchange
+from node.api.auth.shares import Slots
+from node.api.auth.tokens import token_id_of
 from node.api.context import RequestContext
-from node.auth import scram
-from node.auth.credentials import BearerToken, Credentials, Origin, Password
-from node.auth.options import AuthMode
-from node.auth.permissions import ANONYMOUS
-from node.auth.scram_exchange import ScramExchange
-from node.auth.shares import Slots
-from node.auth.tokens import token_id_of
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 
 SASL_MECHANISMS = ("PLAIN", scram.SHA_256, scram.SHA_512, "OAUTHBEARER")
 # With this name, which no user can have, any password is a token. The root token needs it,

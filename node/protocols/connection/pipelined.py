@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from node.auth.quotas import Traffic
+from node.api.auth.quotas import Traffic
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.intake import Parser
 from node.protocols.connection.output import Buffer

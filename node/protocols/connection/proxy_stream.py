@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
-from node.config import NodeConfig
+from node.base.config import NodeConfig
 from node.protocols.connection.networks import Networks
 from node.protocols.connection.proxy_header import (
     BadProxyHeader,

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import count
 
-from node.api.connections import LiveConnection, TrafficCounts
+from node.api.admin.connections.calls import LiveConnection, TrafficCounts
 
 SAMPLE_S = 5.0
 _SAMPLES_PER_TURN = 1_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from node.auth.quotas import Traffic
-from node.auth.shares import UserShares
+from node.api.auth.quotas import Traffic
+from node.api.auth.shares import UserShares
 from node.protocols.connection.transit_bytes import TransitHolder
 
 # These two are the shares of one user.

@@ -10,11 +10,11 @@ from functools import partial
 from typing import Protocol
 
 from cluster.tasks import FailureReader, TaskGroup
+from node.api.auth.shares import Slots
 from node.api.broker import BrokerApi
 from node.api.turns import InputTurns
-from node.auth.shares import Slots
-from node.config import NodeConfig
-from node.observability.counters import NodeCounters, ProtocolCounters
+from node.base.config import NodeConfig
+from node.base.counters import NodeCounters, ProtocolCounters
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.registry import ConnectionRegistry
@@ -51,7 +51,7 @@ class ServedConnection(Protocol):
 
 
 class ProtocolServer:
-    """Implements `node.listeners.ListenerAdapter`. A subclass provides `new_connection`.
+    """Implements `node.server.listeners.ListenerAdapter`. A subclass provides `new_connection`.
 
     Only `start` opens a socket. The simulator calls `start_tasks` and `new_connection` instead.
     """

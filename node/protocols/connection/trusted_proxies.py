@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from ipaddress import ip_address
 
-from node.auth.credentials import Origin
-from node.config import NodeConfig
+from node.api.auth.credentials import Origin
+from node.base.config import NodeConfig
 from node.protocols.connection.networks import Networks, unmapped
 
 HOPS_MAX = 16

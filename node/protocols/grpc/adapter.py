@@ -14,13 +14,13 @@ from google.protobuf.message import DecodeError, Message
 
 from node.api.turns import InputTurns
 from node.api.work import Steps
-from node.observability.counters import NodeCounters
+from node.base.counters import NodeCounters
+from node.base.rpc.backup_methods import IMPORT_PARTITION
+from node.base.rpc.call import Handler
+from node.base.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
+from node.base.rpc.methods import PRODUCE, PRODUCE_STREAM
 from node.protocols.grpc.legacy_clients import with_legacy_clients
 from node.protocols.grpc.request_size import LIST_ITEMS_MAX, check_request
-from node.rpc.backup_methods import IMPORT_PARTITION
-from node.rpc.call import Handler
-from node.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
-from node.rpc.methods import PRODUCE, PRODUCE_STREAM
 from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 
 # Of all that brings no records. gRPC knows one limit for all methods, so these are measured here.

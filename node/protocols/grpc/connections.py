@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
-from node.api.connections import ClientActivity, LiveConnection, client_text
+from node.api.admin.connections.calls import ClientActivity, LiveConnection, client_text
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.origins import GrpcCall, OriginOf
 from node.protocols.grpc.sockets import ClientSockets
-from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 _SWEEP_EVERY_S = 30.0

@@ -10,22 +10,22 @@ from typing import Any
 
 import grpc.aio
 
-from node.api.admin import AdminApi
-from node.api.backup import BackupApi
+from node.api.admin.calls import AdminApi
+from node.api.admin.connections.calls import ClientActivity
+from node.api.admin.security import SecurityApi
+from node.api.auth.credentials import Credentials, parse_authorization
+from node.api.auth.options import AuthMode
+from node.api.backup.calls import BackupApi
 from node.api.broker import BrokerApi
-from node.api.connections import ClientActivity
 from node.api.context import RequestContext
-from node.api.routing import RoutingApi
+from node.api.exchanges.calls import RoutingApi
 from node.api.schedules import ScheduleApi
-from node.api.security import SecurityApi
-from node.api.transactions import TransactionApi
-from node.auth.credentials import Credentials, parse_authorization
-from node.auth.options import AuthMode
+from node.api.transactions.calls import TransactionApi
+from node.base.rpc import backup_methods
+from node.base.rpc import methods as opaque
+from node.base.rpc.call import Handler
 from node.protocols.grpc.ending import end_call
 from node.protocols.grpc.origins import OriginOf
-from node.rpc import backup_methods
-from node.rpc import methods as opaque
-from node.rpc.call import Handler
 from quorumq import methods
 from quorumq.channel import Kind, Method
 

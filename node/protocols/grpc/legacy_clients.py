@@ -16,10 +16,10 @@ from typing import Any
 
 import grpc.aio
 
+from node.base.rpc.call import Handler
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.grpc import legacy_messages as messages
-from node.rpc.call import Handler
-from node.rpc.errors import RequestRefused, bad_request
-from node.rpc.produce_request import ReceivedProduce
 from node.v1 import legacy_pb2 as legacy
 from node.v1 import wire_pb2 as wire
 from quorumq import methods

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from node.auth.credentials import AUTHORIZATION_BYTES_MAX
+from node.api.auth.credentials import AUTHORIZATION_BYTES_MAX
+from node.base.records.ingest import REQUEST_BYTES_MAX
 from node.protocols.grpc.adapter import SMALL_REQUEST_BYTES_MAX
-from node.records.ingest import REQUEST_BYTES_MAX
 
 _INT_MAX = (1 << 31) - 1  # channel arguments are C integers
 _PENDING_CALLS_MIN = 20_000

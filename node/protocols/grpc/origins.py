@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc.aio
 
-from node.auth.credentials import Origin
+from node.api.auth.credentials import Origin
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.grpc.sockets import address_of
 

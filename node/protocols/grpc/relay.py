@@ -17,13 +17,13 @@ from typing import cast
 
 from cluster.tasks import FailureReader, TaskGroup
 from cluster.tls_stream import TlsStream
-from node.auth.credentials import Origin
+from node.api.auth.credentials import Origin
+from node.base.rpc.errors import RequestRefused
+from node.base.tls.terminator import TlsTerminator
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.connection.proxy_stream import ProxyPolicy, ProxyStream
 from node.protocols.grpc.binding import listening_sockets
 from node.protocols.grpc.origins import GrpcCall
-from node.rpc.errors import RequestRefused
-from node.tls.terminator import TlsTerminator
 
 logger = logging.getLogger(__name__)
 

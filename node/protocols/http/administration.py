@@ -8,7 +8,7 @@ from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from node.api.admission import ApiCall
+from node.api.access.admission import ApiCall
 from node.api.broker import BrokerApi
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.proto_json import AnyDescriptor, fill_message, snake_case, to_json

@@ -10,7 +10,7 @@ import ipaddress
 import re
 from collections.abc import Iterable, Mapping
 
-from node.api.rules import denied
+from node.api.access.rules import denied
 from node.protocols.http.errors import HttpRefused
 
 SECURITY_HEADERS = {

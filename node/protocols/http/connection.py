@@ -10,16 +10,21 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from cluster.tls_stream import TlsStream
-from node.api.connections import NAME_LENGTH_MAX, ClientActivity, LiveConnection, TrafficCounts
+from node.api.admin.connections.calls import (
+    NAME_LENGTH_MAX,
+    ClientActivity,
+    LiveConnection,
+    TrafficCounts,
+)
+from node.api.auth.credentials import AUTHORIZATION_BYTES_MAX
 from node.api.context import RequestContext
 from node.api.work import Steps
-from node.auth.credentials import AUTHORIZATION_BYTES_MAX
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.http import server_log
 from node.protocols.http.browser_guard import SECURITY_HEADERS, is_from_own_page
 from node.protocols.http.proto_json import to_json
-from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 LINE_BYTES_MAX = 32 << 10  # This fits the offsets of 1,000 partitions.

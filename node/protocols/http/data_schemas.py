@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from node.api.auth.options import AuthMode
 from node.api.records import HEADERS_MAX, PRIORITY_MAX
-from node.auth.options import AuthMode
 from node.protocols.http.json_input import NUMBER_MAX, UINT32_MAX, JsonObject
 from node.protocols.http.producing import PRODUCE_RECORDS_MAX
 from node.protocols.http.proto_schemas import BASE64, integer_schema, schema_reference

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from node.rpc.errors import KIND_OF, RequestRefused, reason_of
+from node.base.rpc.errors import KIND_OF, RequestRefused, reason_of
 from quorumq.v1 import errors_pb2
 
 _STATUS_BY_CODE = {

@@ -10,11 +10,11 @@ from typing import Any, Protocol, TypeVar
 
 from aiohttp import web
 
+from node.api.auth.credentials import Credentials
 from node.api.context import RequestContext
-from node.auth.credentials import Credentials
+from node.base.rpc.errors import RequestRefused
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.transfers import BodyTransfer
-from node.rpc.errors import RequestRefused
 
 T = TypeVar("T")
 

@@ -12,8 +12,8 @@ from collections.abc import Collection
 from itertools import accumulate
 from typing import Any, NoReturn
 
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.http.errors import HttpRefused
-from node.rpc.errors import RequestRefused, bad_request
 
 DEPTH_MAX = 32
 # The parser holds the GIL, and a value takes up to 25 times its size in memory.

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from aiohttp import web
 
+from node.base.rpc.errors import refused_of
 from node.protocols.http import json_input
 from node.protocols.http.browser_guard import SECURITY_HEADERS, check_content_type
 from node.protocols.http.connection import client_of
@@ -25,7 +26,6 @@ from node.protocols.http.server import HttpServer
 from node.protocols.http.sessions import BrowserSessions
 from node.protocols.http.static_files import StaticFiles
 from node.protocols.http.transfers import BodyTransfer
-from node.rpc.errors import refused_of
 from quorumq.channel import CLUSTER_ID_HEADER
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

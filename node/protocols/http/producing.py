@@ -6,13 +6,13 @@ from functools import partial
 
 from node.api.broker import BrokerApi
 from node.api.records import encode_batch
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.http import json_input
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import UINT32_MAX, JsonObject
 from node.protocols.http.proto_json import to_json
 from node.protocols.http.record_format import parse_record
-from node.rpc.errors import RequestRefused
-from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 
 PRODUCE_BODY_BYTES_MAX = 8 << 20

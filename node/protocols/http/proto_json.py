@@ -17,9 +17,9 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from node.base.rpc.errors import bad_request
 from node.protocols.http import json_input
 from node.protocols.http.json_input import NUMBER_MAX, UINT32_MAX, JsonObject
-from node.rpc.errors import bad_request
 
 LIST_ITEMS_MAX = 20_000
 FIELD_MASK = "google.protobuf.FieldMask"

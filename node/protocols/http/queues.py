@@ -11,6 +11,7 @@ from functools import partial
 from cluster.tasks import TaskGroup
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.http import json_input
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import UINT32_MAX, JsonObject
@@ -22,7 +23,6 @@ from node.protocols.http.read_query import (
     PAGE_RECORDS_MAX,
 )
 from node.protocols.http.record_format import ENCODINGS, parse_headers, records_json
-from node.rpc.errors import RequestRefused, bad_request
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 

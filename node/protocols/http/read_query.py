@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from node.base.rpc.errors import bad_request
 from node.protocols.http import json_input
 from node.protocols.http.json_input import NUMBER_MAX, UINT32_MAX
 from node.protocols.http.record_format import ENCODINGS
-from node.rpc.errors import bad_request
 from quorumq.v1 import messaging_pb2 as pb
 
 PAGE_PARTITIONS_MAX = 1_000

@@ -9,6 +9,7 @@ from functools import partial
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.http import json_input
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import JsonObject
@@ -20,7 +21,6 @@ from node.protocols.http.read_query import (
     parse_query,
 )
 from node.protocols.http.record_format import records_json
-from node.rpc.errors import RequestRefused, bad_request
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2, errors_pb2
 from quorumq.v1 import messaging_pb2 as pb

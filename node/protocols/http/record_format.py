@@ -12,10 +12,10 @@ from node.api.records import (
     WireProtocol,
     decode_delivery,
 )
+from node.base.rpc.errors import bad_request
 from node.protocols.http import json_input
 from node.protocols.http.json_input import NUMBER_MAX, JsonObject
 from node.protocols.http.proto_json import base64_json, double_json
-from node.rpc.errors import bad_request
 from node.v1 import wire_pb2 as wire
 from quorumq import records
 from quorumq.v1 import records_pb2 as pb

@@ -8,15 +8,15 @@ from functools import cache, partial
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
+from node.api.auth.credentials import Credentials, Origin, parse_authorization
 from node.api.context import RequestContext
-from node.auth.credentials import Credentials, Origin, parse_authorization
+from node.base.rpc.call import HOLD_S
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.http import json_input
 from node.protocols.http.connection import ApiConnection
 from node.protocols.http.errors import HttpRefused
 from node.protocols.http.transfers import BodyTransfer
-from node.rpc.call import HOLD_S
-from node.rpc.errors import RequestRefused
 
 TIMEOUT_HEADER = "Quorumq-Timeout-Ms"
 TIMEOUT_MS_MAX = 300_000

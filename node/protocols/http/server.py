@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-from node.auth.shares import Slots
+from node.api.auth.shares import Slots
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
@@ -14,7 +15,6 @@ from node.protocols.http.browser_guard import BrowserGuard
 from node.protocols.http.connection import ApiConnection
 from node.protocols.http.monitoring import TLS_REQUIRED
 from node.protocols.http.transfers import TransferBudget
-from node.rpc.errors import RequestRefused
 
 
 class ActiveRequests:
@@ -41,7 +41,7 @@ class ActiveRequests:
 
 
 class HttpServer:
-    """Implements `node.listeners.ListenerAdapter`. A subclass provides `new_connection`."""
+    """Implements `node.server.listeners.ListenerAdapter`. A subclass provides `new_connection`."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Implements browser sessions, whose cookie holds the secret of a login (node/auth/logins.py)."""
+"""Implements browser sessions, whose cookie holds the secret of a login."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.tls_stream import TlsStream
+from node.api.auth.credentials import AUTHORIZATION_BYTES_MAX, BearerToken, Credentials, Password
+from node.api.auth.options import AuthMode
+from node.api.auth.permissions import ANONYMOUS
 from node.api.context import RequestContext
-from node.auth.credentials import AUTHORIZATION_BYTES_MAX, BearerToken, Credentials, Password
-from node.auth.options import AuthMode
-from node.auth.permissions import ANONYMOUS
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.connection.server import ServerParts
 from node.protocols.http import json_input
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import JsonObject
-from node.rpc.errors import RequestRefused, bad_request
 
 
 class BrowserSessions:

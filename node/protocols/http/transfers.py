@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from node.auth.permissions import ANONYMOUS
-from node.auth.shares import UserShares
-from node.rpc.errors import RequestRefused
+from node.api.auth.permissions import ANONYMOUS
+from node.api.auth.shares import UserShares
+from node.base.rpc.errors import RequestRefused
 
 BUFFERED_BYTES_MAX = 64 << 20  # for one user
 # The number of connections already bounds the sum of smaller bodies.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from node.api.security import SecurityApi
-from node.auth.permissions import Action, Permission
-from node.protocols.kafka.acl_bindings import Operation
+from node.api.admin.security import SecurityApi
+from node.api.auth.permissions import Action, Permission
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.admin.acl_bindings import Operation
 from node.protocols.kafka.call import KafkaCall
-from node.rpc.errors import RequestRefused
 
 _OF_TOPIC = {
     Action.DESCRIBE: (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS),

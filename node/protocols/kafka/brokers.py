@@ -6,7 +6,7 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from node.api.broker import BrokerApi
-from node.config import NodeConfig
+from node.base.config import NodeConfig
 
 _PROTOCOL = "kafka"
 

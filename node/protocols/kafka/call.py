@@ -9,8 +9,8 @@ from itertools import islice
 from typing import TypeVar
 
 from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.errors import KafkaCode, code_of
-from node.rpc.errors import RequestRefused
 
 T = TypeVar("T")
 

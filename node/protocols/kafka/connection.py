@@ -14,8 +14,9 @@ from typing import Any
 from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
-from node.api.connections import NAME_LENGTH_MAX, client_text
-from node.auth.quotas import Traffic
+from node.api.admin.connections.calls import NAME_LENGTH_MAX, client_text
+from node.api.auth.quotas import Traffic
+from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.connection.pipelined import Exchange, PipelinedConnection
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.call import KafkaCall
@@ -25,7 +26,6 @@ from node.protocols.kafka.memberships import MEMBER_REQUESTS, note_membership
 from node.protocols.kafka.request_check import STEP_ELEMENTS, MalformedRequest
 from node.protocols.kafka.routes import CloseConnection, KafkaRoute
 from node.protocols.kafka.sasl import SaslRequests
-from node.rpc.errors import RequestRefused, refused_of
 
 logger = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from node.api.groups import GROUP_TOPICS_MAX, GroupAssignment
+from node.api.topics.groups import GROUP_TOPICS_MAX, GroupAssignment
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.names import topic_name
-from node.rpc.errors import RequestRefused
 
 _HEAD = struct.Struct(">hi")
 _SHORT = struct.Struct(">H")

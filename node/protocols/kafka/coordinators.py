@@ -8,13 +8,13 @@ from typing import Any
 
 from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest, FindCoordinatorResponse
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.brokers import BrokerAddress
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
-from node.rpc.errors import RequestRefused
 
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
 _FIRST_BATCHED_VERSION = 4

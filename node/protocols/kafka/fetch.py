@@ -10,16 +10,16 @@ from typing import Any
 
 from kafka.protocol.consumer import FetchRequest
 
-from node.api.log_reading import FetchedPartition, LogReadingApi
+from node.api.auth.quotas import Traffic
+from node.api.topics.log_reading import FetchedPartition, LogReadingApi
 from node.api.work import PacedWork
-from node.auth.quotas import Traffic
-from node.protocols.kafka.batch_encoder import encode_steps, gap_marker
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.fetch_response import FetchAnswer, encode_fetch_response
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
 
 # A response has at most this many bytes of records before compression, plus one batch.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 
-from node.api.groups import Failure, GroupRefused
+from node.api.topics.groups import Failure, GroupRefused
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from kafka.protocol.consumer.group import (
     SyncGroupResponse,
 )
 
-from node.api.groups import (
+from node.api.topics.groups import (
     CONSUMER_PROTOCOL_TYPE,
     GROUP_PROTOCOLS_MAX,
     GROUP_TOPICS_MAX,
@@ -29,12 +29,12 @@ from node.api.groups import (
     GroupSync,
     MemberClaim,
 )
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.consumer_protocol import parse_assignment, subscribed_topics
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
-from node.rpc.errors import RequestRefused
 
 # Larger assignments are passed on without being read, and listings do not show their partitions.
 _PARSED_BYTES_MAX = 1 << 20

@@ -15,8 +15,9 @@ from kafka.protocol.consumer.group import (
 )
 from kafka.protocol.producer.transaction import TxnOffsetCommitRequest, TxnOffsetCommitResponse
 
-from node.api.fenced_transactions import TransactionRef
-from node.api.groups import CommittedOffset, Enlist, Failure, MemberClaim, PartitionName
+from node.api.topics.groups import CommittedOffset, Enlist, Failure, MemberClaim, PartitionName
+from node.api.transactions.fenced import TransactionRef
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.group_errors import FAILURES, group_code
@@ -24,7 +25,6 @@ from node.protocols.kafka.names import kafka_name, topic_name
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
 from node.protocols.kafka.transactions import producer_of
-from node.rpc.errors import RequestRefused
 
 _NO_TOPIC = "invalid/"  # No topic has this name, so the broker treats it as unknown.
 _NO_OFFSET = CommittedOffset()

@@ -13,13 +13,13 @@ from kafka.protocol.consumer import ListOffsetsRequest, ListOffsetsResponse
 
 from node.api.broker import BrokerApi
 from node.api.records import NUMBER_MAX
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.fetch import READ_COMMITTED
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.rpc.errors import RequestRefused
-from node.rpc.fan_out import ask_all
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from kafka.protocol.consumer.group import HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest
 
-from node.api.connections import ClientActivity
+from node.api.admin.connections.calls import ClientActivity
 from node.protocols.kafka.errors import KafkaCode
 
 MEMBER_REQUESTS = (JoinGroupRequest, HeartbeatRequest, LeaveGroupRequest)

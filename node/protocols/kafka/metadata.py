@@ -14,17 +14,17 @@ from typing import Any
 
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
-from node.api.topology import PartitionPlace, Topic
+from node.api.topics.topology import PartitionPlace, Topic
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.admin.topic_configs import new_configs
 from node.protocols.kafka.authorized_operations import cluster_operations, topic_operations
 from node.protocols.kafka.brokers import BrokerAddress
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.names import topic_name, topic_uuid
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
-from node.protocols.kafka.topic_configs import new_configs
 from node.protocols.kafka.topic_lookup import find_topics, names_by_uuid, visible_topics
-from node.rpc.call import Deadline
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
 
 ELECTION_WAIT_S = 0.5

@@ -13,7 +13,7 @@ from functools import lru_cache
 
 from node.api.context import DEFAULT_NAMESPACE
 from node.api.names import escape, unescape
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 
 _NAME = re.compile(r"(?:([A-Za-z0-9.-][A-Za-z0-9._-]{0,199})/)?([A-Za-z0-9._-]{1,200})")
 _CACHED_NAMES = 16_384

@@ -12,27 +12,27 @@ from weakref import WeakKeyDictionary
 
 from kafka.protocol.producer import ProduceRequest, ProduceResponse
 
+from node.api.auth.quotas import Traffic
 from node.api.broker import BrokerApi
-from node.api.fenced_transactions import ProducerEpoch
-from node.api.log_writing import AppendTarget, SelfFencedSequence
 from node.api.records import BatchLimits
-from node.auth.quotas import Traffic
-from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
-from node.protocols.kafka.batch_format import (
+from node.api.topics.log_writing import AppendTarget, SelfFencedSequence
+from node.api.transactions.fenced import ProducerEpoch
+from node.base.rpc.call import HOLD_S
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder
+from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
     TRANSACTIONAL,
     KafkaBatchHeader,
     parse_header,
 )
+from node.protocols.kafka.batches.decompression import KafkaCodec
 from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.decompression import KafkaCodec
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.produce_order import PartitionKey, ProduceOrder, is_gap
 from node.protocols.kafka.routes import CloseConnection, KafkaModule, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
-from node.rpc.call import HOLD_S
-from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
 
 # Each batch that is being decoded can hold a few times the topic's batch_bytes_max.

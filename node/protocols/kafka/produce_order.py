@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from node.api.log_writing import SelfFencedSequence
+from node.api.topics.log_writing import SelfFencedSequence
+from node.base.rpc.errors import RequestRefused, reason_of
 from node.protocols.kafka.errors import KafkaCode
-from node.rpc.errors import RequestRefused, reason_of
 from node.v1 import wire_pb2 as wire
 
 PartitionKey = tuple[str, int]

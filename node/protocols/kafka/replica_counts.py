@@ -6,7 +6,7 @@ replicas therefore survives no more failures than the odd number below it.
 
 from __future__ import annotations
 
-from node.api.topology import REPLICATION_FACTOR_MAX
+from node.api.topics.topology import REPLICATION_FACTOR_MAX
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 
 

@@ -7,9 +7,9 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from cluster.tasks import TaskGroup
+from node.api.auth.quotas import Traffic
 from node.api.broker import BrokerApi
-from node.auth.quotas import Traffic
-from node.config import NodeConfig
+from node.base.config import NodeConfig
 from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.call import KafkaCall
 

@@ -6,11 +6,11 @@ from typing import Any
 
 from kafka.protocol.sasl import SaslAuthenticateResponse, SaslHandshakeResponse
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.login import SASL_MECHANISMS, Login
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.routes import CloseConnection
-from node.rpc.errors import RequestRefused
 
 
 class SaslRequests:

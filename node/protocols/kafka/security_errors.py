@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TypedDict
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
-from node.rpc.errors import RequestRefused
 
 FAILURES = (KafkaRefused, RequestRefused)
 

@@ -5,26 +5,26 @@ from __future__ import annotations
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ProtocolServer, ServerParts
-from node.protocols.kafka.acl_admin import AclRequests
+from node.protocols.kafka.admin.acl_admin import AclRequests
+from node.protocols.kafka.admin.cluster_admin import ClusterRequests
+from node.protocols.kafka.admin.config_admin import ConfigRequests
+from node.protocols.kafka.admin.group_admin import KafkaGroupAdmin
+from node.protocols.kafka.admin.log_dirs import LogDirRequests
+from node.protocols.kafka.admin.placement_admin import PlacementRequests
+from node.protocols.kafka.admin.quota_admin import QuotaRequests
+from node.protocols.kafka.admin.scram_admin import ScramRequests
+from node.protocols.kafka.admin.topic_admin import TopicRequests
+from node.protocols.kafka.admin.transaction_admin import KafkaTransactionAdmin
 from node.protocols.kafka.brokers import KafkaBrokers
-from node.protocols.kafka.cluster_admin import ClusterRequests
-from node.protocols.kafka.config_admin import ConfigRequests
 from node.protocols.kafka.connection import KafkaConnection
 from node.protocols.kafka.coordinators import KafkaCoordinators
 from node.protocols.kafka.fetch import KafkaFetch
-from node.protocols.kafka.group_admin import KafkaGroupAdmin
 from node.protocols.kafka.group_members import KafkaGroupMembers
 from node.protocols.kafka.group_offsets import KafkaGroupOffsets
-from node.protocols.kafka.log_dirs import LogDirRequests
 from node.protocols.kafka.log_offsets import KafkaLogOffsets
 from node.protocols.kafka.metadata import MetadataRequests
-from node.protocols.kafka.placement_admin import PlacementRequests
 from node.protocols.kafka.produce import KafkaProduce
-from node.protocols.kafka.quota_admin import QuotaRequests
 from node.protocols.kafka.routes import KafkaParts, KafkaRoute
-from node.protocols.kafka.scram_admin import ScramRequests
-from node.protocols.kafka.topic_admin import TopicRequests
-from node.protocols.kafka.transaction_admin import KafkaTransactionAdmin
 from node.protocols.kafka.transactions import KafkaTransactions
 from node.protocols.kafka.versions import Negotiation
 

@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterab
 from typing import Any, TypeVar
 from uuid import UUID
 
-from node.api.topology import Topic, TopologyApi
+from node.api.topics.topology import Topic, TopologyApi
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
 from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
 from node.protocols.kafka.routes import CloseConnection
-from node.rpc.errors import RequestRefused
 
 T = TypeVar("T")
 

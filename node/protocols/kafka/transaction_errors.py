@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.errors import KafkaCode
-from node.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
 

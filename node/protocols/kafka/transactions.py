@@ -17,13 +17,13 @@ from weakref import WeakKeyDictionary
 
 from kafka.protocol.producer import transaction as wire
 
-from node.api.fenced_transactions import ProducerEpoch
+from node.api.transactions.fenced import ProducerEpoch
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
-from node.rpc.errors import RequestRefused, bad_request
 
 _FIRST_FENCED_VERSION, _FIRST_FENCED_INIT_VERSION, _FIRST_BUMPING_VERSION = 2, 4, 5
 _STEP_MS = 10_000

@@ -13,7 +13,8 @@ from collections import deque
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
-from node.auth.credentials import Credentials
+from node.api.auth.credentials import Credentials
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import enable_keepalive
 from node.protocols.connection.login import Login
@@ -26,7 +27,6 @@ from node.protocols.redis.handlers import CommandError, Reply
 from node.protocols.redis.parser import CommandParser, ProtocolError, size_of
 from node.protocols.redis.replies import encode, error_text
 from node.protocols.redis.session import ClientSession, SharedBySessions, as_reply
-from node.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
 

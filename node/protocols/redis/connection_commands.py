@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from node.api.connections import client_text
-from node.auth.credentials import BearerToken, Credentials, Password
-from node.auth.options import AuthMode
+from node.api.admin.connections.calls import client_text
+from node.api.auth.credentials import BearerToken, Credentials, Password
+from node.api.auth.options import AuthMode
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.login import credentials_of
 from node.protocols.redis.command import Command, wrong_arity
 from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
@@ -16,7 +17,6 @@ from node.protocols.redis.parser import LINE_BYTES_MAX
 from node.protocols.redis.replies import Text, quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
 from node.protocols.redis.transactions import forget_queued
-from node.rpc.errors import RequestRefused
 
 # Clients choose commands by this. It is the version whose stream commands are served.
 REDIS_VERSION = "8.8.0"

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Sequence
 from itertools import chain
 
-from node.api.stream_entries import (
+from node.api.redis_streams.entries import (
     SEQUENCE_MAX,
     Added,
     Addition,
@@ -15,12 +15,12 @@ from node.api.stream_entries import (
     Outcomes,
 )
 from node.api.work import Steps, completed
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_fields import record_of, records_of
 from node.protocols.redis.entry_ids import ID_US, format_ids
 from node.protocols.redis.entry_options import Xadd, is_plain, is_small, parse_xadd
 from node.protocols.redis.handlers import OPTIONS_MAX, CommandError, Reply, Session, is_missing
 from node.protocols.redis.pacing import mapped, weighed
-from node.rpc.errors import RequestRefused
 from quorumq.v1.messaging_pb2 import AckRequest
 
 _WRITERS_MAX = 256

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.api.stream_entries import Deletion, RefPolicy, pack_id
+from node.api.redis_streams.entries import Deletion, RefPolicy, pack_id
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_ids import ID_US, parse_id
 from node.protocols.redis.entry_options import POLICIES, digests, parse_xtrim
 from node.protocols.redis.entry_reading import describe
@@ -21,7 +22,6 @@ from node.protocols.redis.handlers import (
     parse_integer,
 )
 from node.protocols.redis.pacing import mapped, slices
-from node.rpc.errors import RequestRefused
 from node.v1 import entries_pb2 as pb
 
 _DELETION_CODES: dict[int, int] = {

@@ -8,7 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from cluster.tasks import TaskGroup
-from node.api.stream_entries import ID_MAX, unpack_id
+from node.api.redis_streams.entries import ID_MAX, unpack_id
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.entry_reading import (
     REPLY_BYTES_MAX,
@@ -27,7 +28,6 @@ from node.protocols.redis.handlers import (
     Session,
     parse_integer,
 )
-from node.rpc.errors import RequestRefused
 from node.v1 import entries_pb2 as pb
 
 STREAMS_MAX = 1_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from node.api.stream_entries import ID_MAX, SEQUENCE_MAX
+from node.api.redis_streams.entries import ID_MAX, SEQUENCE_MAX
 from node.protocols.redis.handlers import CommandError
 
 INVALID_ID = "ERR Invalid stream ID specified as stream command argument"

@@ -8,7 +8,7 @@ from heapq import merge
 from itertools import islice
 from typing import NamedTuple
 
-from node.api.stream_entries import (
+from node.api.redis_streams.entries import (
     BLOCK_OFFSETS,
     DIGEST_BYTES,
     IdMode,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from node.api.stream_entries import pack_id, page_ids, unpack_id
+from node.api.redis_streams.entries import pack_id, page_ids, unpack_id
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_ids import format_id, parse_range
 from node.protocols.redis.entry_replies import entry_replies
 from node.protocols.redis.handlers import (
@@ -19,7 +20,6 @@ from node.protocols.redis.handlers import (
     is_missing,
     parse_integer,
 )
-from node.rpc.errors import RequestRefused
 from node.v1 import entries_pb2 as pb
 
 REPLY_BYTES_MAX = 32 << 20

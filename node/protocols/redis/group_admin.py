@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.api.stream_groups import MISSING, id_message
+from node.api.redis_streams.groups import MISSING, id_message
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.entry_reading import describe
 from node.protocols.redis.group_names import check_group, consumer_name, group_ref, requiring_group
@@ -16,7 +17,6 @@ from node.protocols.redis.handlers import (
     is_missing,
     parse_integer,
 )
-from node.rpc.errors import RequestRefused
 from node.v1.pending_pb2 import GroupStep
 
 _NO_KEY = (

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
 
-from node.api.stream_entries import SEQUENCE_MAX
-from node.api.stream_groups import READ_ENTRIES_MAX, Outcome, id_message, id_of, ids_of
+from node.api.redis_streams.entries import SEQUENCE_MAX
+from node.api.redis_streams.groups import READ_ENTRIES_MAX, Outcome, id_message, id_of, ids_of
 from node.api.work import Steps
 from node.protocols.redis.entry_ids import ID_US, format_id, parse_id, parse_range
 from node.protocols.redis.group_names import (

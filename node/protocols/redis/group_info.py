@@ -6,7 +6,14 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from node.api.stream_groups import ID_MAX, READ_ENTRIES_MAX, GroupRef, id_message, id_of, ids_of
+from node.api.redis_streams.groups import (
+    ID_MAX,
+    READ_ENTRIES_MAX,
+    GroupRef,
+    id_message,
+    id_of,
+    ids_of,
+)
 from node.protocols.redis.entry_ids import format_id, parse_range
 from node.protocols.redis.group_names import (
     CONSUMER_NAME_BYTES_MAX,

@@ -6,14 +6,14 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from node.api.stream_groups import MISSING, GroupRef
+from node.api.redis_streams.groups import MISSING, GroupRef
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis import replies
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Session
 from node.protocols.redis.names import KEY_BYTES_MAX, key_of, name_of
 from node.protocols.redis.pacing import STEP_US, slices
-from node.rpc.errors import RequestRefused
 from node.v1 import pending_pb2 as pb
 
 CONSUMER_NAME_BYTES_MAX = 1_000

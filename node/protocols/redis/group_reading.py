@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from itertools import islice
 
-from node.api.stream_entries import page_ids
-from node.api.stream_groups import (
+from node.api.redis_streams.entries import page_ids
+from node.api.redis_streams.groups import (
     ID_MAX,
     MISSING,
     READ_ENTRIES_MAX,
@@ -17,6 +17,7 @@ from node.api.stream_groups import (
     ids_of,
 )
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_following import STREAMS_MAX, parse_timeout_ms
 from node.protocols.redis.entry_ids import format_id, parse_id
 from node.protocols.redis.entry_replies import entry_replies
@@ -32,7 +33,6 @@ from node.protocols.redis.handlers import (
     parse_integer,
 )
 from node.protocols.redis.pacing import STEP_US
-from node.rpc.errors import RequestRefused
 from node.v1.pending_pb2 import GroupStep
 
 _STREAMS_PER_TURN = 16

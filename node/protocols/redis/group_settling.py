@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.api.stream_entries import RefPolicy
-from node.api.stream_groups import MISSING, GroupRef, ids_of
+from node.api.redis_streams.entries import RefPolicy
+from node.api.redis_streams.groups import MISSING, GroupRef, ids_of
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_changes import parse_deletion
 from node.protocols.redis.group_names import (
     check_group,
@@ -17,7 +18,6 @@ from node.protocols.redis.group_names import (
     requiring_group,
 )
 from node.protocols.redis.handlers import CommandError, Reply, Session, check_options, parse_integer
-from node.rpc.errors import RequestRefused
 from node.v1.pending_pb2 import EntryColumns, GroupStep, StepResult
 from quorumq.v1.messaging_pb2 import AckRequest
 

@@ -12,8 +12,8 @@ from typing import Protocol
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
-from node.api.stream_entries import EntryWriter
-from node.rpc.errors import RequestRefused
+from node.api.redis_streams.entries import EntryWriter
+from node.base.rpc.errors import RequestRefused
 
 INTEGER_MAX = (1 << 63) - 1
 OPTIONS_MAX = 4_096  # arguments of a command other than its fields, ids or keys

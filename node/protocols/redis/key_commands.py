@@ -7,8 +7,9 @@ import re
 from collections.abc import Iterable, Sequence
 
 from cluster.tasks import TaskGroup
-from node.api.stream_keys import Topic, key_of_stream
+from node.api.redis_streams.keys import Topic, key_of_stream
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.names import NAME_US, key_of
@@ -16,7 +17,6 @@ from node.protocols.redis.pacing import mapped
 from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
-from node.rpc.errors import RequestRefused
 
 _SCANNED_TOPICS_MIN = 1_000  # Each call lists the catalog, so small steps would only cost more.
 _PARALLEL_DELETIONS = 16

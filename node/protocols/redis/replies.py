@@ -7,6 +7,7 @@ from itertools import chain
 from typing import Any
 
 from node.api.work import Steps, completed
+from node.base.rpc.errors import refused_of
 from node.protocols.redis.handlers import (
     CommandError,
     Encoded,
@@ -16,7 +17,6 @@ from node.protocols.redis.handlers import (
     Reply,
 )
 from node.protocols.redis.pacing import STEP_US
-from node.rpc.errors import refused_of
 
 CONTAINERS = (list, tuple, dict, Pairs)
 _PARTS_PER_STEP, _COPIED_BYTES_MAX = 1_024, 4_096

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from node.api.stream_keys import Topic
-from node.api.topology import REPLICATION_FACTOR
+from node.api.redis_streams.keys import Topic
+from node.api.topics.topology import REPLICATION_FACTOR
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.connection_commands import REDIS_VERSION
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer

@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from node.api.auth.credentials import Credentials
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
-from node.api.stream_entries import EntryWriter
-from node.auth.credentials import Credentials
+from node.api.redis_streams.entries import EntryWriter
+from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
@@ -20,7 +21,6 @@ from node.protocols.redis.handlers import CommandError, EncodedParts, Reply
 from node.protocols.redis.names import KEY_BYTES_MAX, NAME_US, name_of
 from node.protocols.redis.pacing import mapped
 from node.protocols.redis.replies import CONTAINERS, encoding, quoted
-from node.rpc.errors import RequestRefused, refused_of
 
 DATABASES = 16
 LARGE_READS_MAX = 2

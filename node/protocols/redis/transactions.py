@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from node.api.stream_groups import GroupRef
+from node.api.redis_streams.groups import GroupRef
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_commands import prepare_xack
@@ -19,7 +20,6 @@ from node.protocols.redis.pacing import mapped
 from node.protocols.redis.parser import size_of
 from node.protocols.redis.replies import encode, error_text, status
 from node.protocols.redis.session import ClientSession, QueuedCommands, as_reply
-from node.rpc.errors import RequestRefused
 from quorumq.v1.messaging_pb2 import AckRequest
 
 QUEUED_COMMANDS_MAX = 100_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.api.queues import QueueChange, QueueSpec
+from node.api.queues.calls import QueueChange, QueueSpec
 from node.protocols.sqs import queue_attributes
 from node.protocols.sqs.messages import TENANT_HEADER
 from node.protocols.sqs.queue_attributes import DEFAULTS, VISIBILITY_S_MAX

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 
 _MESSAGE_LENGTH_MAX = 2_000
 _QUOTED_LENGTH_MAX = 300

@@ -12,11 +12,12 @@ from functools import partial
 from aiohttp import web
 
 from cluster.tls_stream import TlsStream
+from node.api.auth.credentials import Origin
+from node.api.auth.options import AuthMode
+from node.api.auth.permissions import AuthMethod
 from node.api.context import RequestContext
-from node.auth.credentials import Origin
-from node.auth.options import AuthMode
-from node.auth.permissions import AuthMethod
-from node.observability.counters import ProtocolCounters
+from node.base.counters import ProtocolCounters
+from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.http.connection import ApiConnection, client_of
@@ -34,7 +35,6 @@ from node.protocols.sqs.exchange import (
     error_response,
 )
 from node.protocols.sqs.protocol import OPERATIONS, SqsProtocol
-from node.rpc.errors import RequestRefused, refused_of
 
 HEADER_BYTES_MAX = 8 << 10
 _WRITE_BYTES_MAX = 4 << 20  # aiohttp copies what it writes.

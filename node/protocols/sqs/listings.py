@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterable
 
-from node.api.queues import Queue
+from node.api.queues.calls import Queue
 from node.protocols.sqs.call import SqsCall, integer, required
 from node.protocols.sqs.errors import invalid, no_such_queue
 from node.protocols.sqs.resolver import QueueResolver

@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 
 from node.api.broker import BrokerApi
+from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs.call import SqsCall, integer, required
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError, error_of, invalid
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
 
 RATE_MAX = 500

@@ -7,7 +7,7 @@ from typing import Any
 
 import orjson
 
-from node.api.queues import QueueChange
+from node.api.queues.calls import QueueChange
 from node.protocols.sqs import broker_settings, queue_attributes
 from node.protocols.sqs.call import SqsCall, required
 from node.protocols.sqs.errors import SqsError, invalid_value

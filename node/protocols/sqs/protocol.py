@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.sqs import json_format, query_format
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError
@@ -29,7 +30,6 @@ from node.protocols.sqs.sending import MessageSender
 from node.protocols.sqs.settling import MessageSettler
 from node.protocols.sqs.shapes import REQUESTS, Parameters
 from node.protocols.sqs.tags import QueueTags
-from node.rpc.errors import RequestRefused, refused_of
 
 OPERATIONS = tuple(REQUESTS)
 WARNING_HEADER = "x-quorumq-warning"

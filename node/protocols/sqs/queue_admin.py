@@ -10,6 +10,7 @@ import orjson
 
 from node.api.broker import BrokerApi
 from node.api.names import escape
+from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs import broker_settings, queue_attributes, tags
 from node.protocols.sqs.call import SqsCall, required
 from node.protocols.sqs.errors import SqsError, invalid, invalid_value, no_such_queue
@@ -17,7 +18,6 @@ from node.protocols.sqs.queue_attributes import WRITABLE, RedrivePolicy
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import FIFO_SUFFIX, SqsQueue
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
 
 logger = logging.getLogger(__name__)

@@ -7,6 +7,7 @@ import asyncio
 from node.api.broker import BrokerApi
 from node.api.records import DeliveredRecord, decode_delivery
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs import messages
 from node.protocols.sqs.call import SqsCall, integer
 from node.protocols.sqs.identifiers import uuid_text
@@ -22,7 +23,6 @@ from node.protocols.sqs.queue_attributes import VISIBILITY_S_MAX, WAIT_S_MAX
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
-from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 

@@ -8,12 +8,12 @@ from urllib.parse import unquote
 
 from node.api.broker import BrokerApi
 from node.api.names import unescape
-from node.api.queues import Queue, QueueChange
+from node.api.queues.calls import Queue, QueueChange
+from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import SqsError, missing, no_such_queue
 from node.protocols.sqs.queue_attributes import redrive_policy
 from node.protocols.sqs.sqs_queue import SqsQueue
-from node.rpc.errors import RequestRefused
 
 # This is wider than what CreateQueue allows, so that queues of other protocols can be used.
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,200}")

@@ -7,9 +7,10 @@ import secrets
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from node.api.auth.permissions import ANONYMOUS
 from node.api.broker import BrokerApi
-from node.api.publishing import Published
-from node.auth.permissions import ANONYMOUS
+from node.api.topics.publishing import Published
+from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs import message_attributes
 from node.protocols.sqs.batches import EntryResult, batch_result, entries_of, single_result
 from node.protocols.sqs.call import SqsCall, integer, required
@@ -29,7 +30,6 @@ from node.protocols.sqs.queue_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import records_pb2 as pb
 
 _ID_PERIOD_MS = 120_000

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.api.broker import BrokerApi
-from node.api.receipts import is_receipt_of
+from node.api.queues.receipts import is_receipt_of
+from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs.batches import EntryResult, batch_result, entries_of, single_result
 from node.protocols.sqs.call import SqsCall, integer, required
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError, error_of, invalid_value, missing, quoted
@@ -16,7 +17,6 @@ from node.protocols.sqs.queue_attributes import VISIBILITY_S_MAX
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import messaging_pb2 as pb
 
 _HANDLE_LENGTH_MAX = 1_024

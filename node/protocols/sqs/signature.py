@@ -15,11 +15,11 @@ from email.utils import parsedate_to_datetime
 from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
+from node.api.auth.access_keys import WrongSignature, is_access_key_id
+from node.api.auth.credentials import Credentials, SignedRequest, parse_authorization
 from node.api.context import RequestContext
-from node.auth.access_keys import WrongSignature, is_access_key_id
-from node.auth.credentials import Credentials, SignedRequest, parse_authorization
+from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs.errors import SqsError
-from node.rpc.errors import RequestRefused
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 CLOCK_SKEW_S_MAX = 15 * 60

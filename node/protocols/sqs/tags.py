@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.api.queues import QueueChange
+from node.api.queues.calls import QueueChange
 from node.protocols.sqs.call import SqsCall, required
 from node.protocols.sqs.errors import NOT_TEXT, invalid
 from node.protocols.sqs.resolver import QueueResolver

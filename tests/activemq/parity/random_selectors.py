@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from random import Random
 
-from node.filters.java_values import JavaByte, JavaChar, JavaInt, JavaShort, PropertyValue
-from node.filters.jms_fields import JmsFields
-from node.filters.selector.numbers import to_float
+from node.base.filters.java_values import JavaByte, JavaChar, JavaInt, JavaShort, PropertyValue
+from node.base.filters.jms_fields import JmsFields
+from node.base.filters.selector.numbers import to_float
 
 _WORDS = [
     "",

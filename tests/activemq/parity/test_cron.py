@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 
 from bench.compare.activemq_server import install_activemq
-from node.schedules.cron import ACTIVEMQ_PREFIX, next_match_ms
+from node.messaging.schedules.cron import ACTIVEMQ_PREFIX, next_match_ms
 from tests.kafka.java_tools import JAVA
 from tests.operations.programs import CACHE
 

@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from bench.compare.activemq_server import install_activemq
-from node.filters.jms_fields import JmsFields, selector_lookup, write_fields
-from node.filters.selector import Lookup, SelectorError, compile_selector
+from node.base.filters.jms_fields import JmsFields, selector_lookup, write_fields
+from node.base.filters.selector import Lookup, SelectorError, compile_selector
 from quorumq.v1 import records_pb2 as pb
 from tests.activemq.parity.random_selectors import SelectorGenerator, random_message
 from tests.kafka.java_tools import JAVA

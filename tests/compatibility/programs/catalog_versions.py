@@ -6,16 +6,22 @@ import sys
 from pathlib import Path
 
 from cluster.controller.machine import CatalogMachine
-from node.storage.checkpoints import CheckpointStore
-from node.storage.engine import RocksEngine
-from node.storage.raft_log import RaftLog
+
+try:
+    from node.storage.checkpoints import CheckpointStore
+    from node.storage.engine import RocksEngine
+    from node.storage.raft_log import RaftLog
+except ModuleNotFoundError:  # The packages moved in 0.3.0.
+    from node.store.storage.checkpoints import CheckpointStore
+    from node.store.storage.engine import RocksEngine
+    from node.store.storage.raft_log import RaftLog
 
 
 def new_machine():
     if not inspect.signature(CatalogMachine).parameters:  # b8c6abc
         return CatalogMachine()
-    from node.metadata.catalog import TopicCatalog
-    from node.metadata.catalog_codec import CATALOG_CODEC
+    from node.store.metadata.catalog import TopicCatalog
+    from node.store.metadata.catalog_codec import CATALOG_CODEC
 
     return CatalogMachine(TopicCatalog(), CATALOG_CODEC)
 

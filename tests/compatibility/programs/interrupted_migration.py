@@ -7,8 +7,8 @@ import signal
 import sys
 from pathlib import Path
 
-from node.migration.folder import migrate
-from node.storage.engine import RocksEngine
+from node.store.migration.folder import migrate
+from node.store.storage.engine import RocksEngine
 
 
 def main(folder, fatal_point):

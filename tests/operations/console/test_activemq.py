@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest_asyncio
 from playwright.async_api import expect
 
-from node.filters.java_values import JavaFloat
+from node.base.filters.java_values import JavaFloat
 from node.local_cluster import LocalCluster
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame

@@ -3,7 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
-from node.cli import failures
+from node.cli.framework import failures
 from quorumq.errors import TransactionAborted
 from tests.integration.command import quorumq
 

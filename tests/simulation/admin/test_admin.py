@@ -8,10 +8,10 @@ import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from cluster import features
-from node.admin.limits import LIMITS
-from node.metadata.catalog_access import shown
-from node.metadata.service import MetadataService
-from node.metadata.topics.model import Topic
+from node.api.admin.limits import LIMITS
+from node.store.metadata.catalog_access import shown
+from node.store.metadata.service import MetadataService
+from node.store.metadata.topics.model import Topic
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2, records_pb2

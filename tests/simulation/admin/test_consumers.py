@@ -8,8 +8,8 @@ import asyncio
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.metadata.partition_router import propose
 from node.partition.commands import AssignPartition
+from node.store.metadata.partition_router import propose
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2

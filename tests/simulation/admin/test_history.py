@@ -7,11 +7,11 @@ from unittest.mock import patch
 
 import pytest
 
-from node.admin.history import points
-from node.admin.history.points import COARSE, FINE, UNKNOWN
-from node.admin.history.store import HistoryStore
-from node.admin.leader_sample import LeaderSampler
-from node.storage import keys
+from node.api.admin.history import points
+from node.api.admin.history.points import COARSE, FINE, UNKNOWN
+from node.api.admin.history.store import HistoryStore
+from node.api.admin.leader_sample import LeaderSampler
+from node.store.storage import keys
 from node.v1.monitoring_pb2 import HistoryPoint
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as pb

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from node.cli import recovery
-from node.observability.replica_metrics import replica_metrics
-from node.replica.open_transactions import LISTED_MAX
+from node.cli.nodes import recovery
+from node.server.observability.replica_metrics import replica_metrics
+from node.store.replica.open_transactions import LISTED_MAX
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.adapters import ANYONE, simulated

@@ -384,7 +384,7 @@ async def leader_of(cluster: SimCluster, topic: str) -> int:
 
 
 class WithoutDeadline:
-    """node.rpc.call.Call of a plain stub."""
+    """node.base.rpc.call.Call of a plain stub."""
 
     def time_remaining(self) -> None:
         return None

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from node.metadata.topics import commands as t
-from node.rpc.paging import token_of
-from node.storage import keys
+from node.base.rpc.paging import token_of
+from node.store.metadata.topics import commands as t
+from node.store.storage import keys
 from quorumq import methods
 from quorumq.errors import InvalidRequest, OffsetOutOfRange
 from quorumq.v1 import admin_pb2 as pb

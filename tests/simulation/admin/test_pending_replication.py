@@ -9,8 +9,8 @@ import pytest
 from kafka.protocol import admin as wire
 
 from cluster import features
-from node.cli.cluster import problems_of, warnings_of
-from node.metadata.topics.replication import pending_factor
+from node.cli.nodes.cluster import problems_of, warnings_of
+from node.store.metadata.topics.replication import pending_factor
 from quorumq import Client
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.admin_harness import create, play

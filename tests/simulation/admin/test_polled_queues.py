@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import quorumq
-from node.observability.replica_metrics import replica_metrics
+from node.server.observability.replica_metrics import replica_metrics
 from tests.simulation.admin.monitoring_harness import shop
 from tests.simulation.api.adapters import ANYONE
 from tests.simulation.api.declared import declared

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from node.admin import browsing
-from node.metadata.topics.model import NUMBER_MAX
-from node.partition.queue import Queue
+from node.api.admin import browsing
+from node.partition.queues.queue import Queue
+from node.store.metadata.topics.model import NUMBER_MAX
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging

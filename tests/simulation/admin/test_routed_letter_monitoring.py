@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.consume.dead_letters.targets import partition_of_key
+from node.delivery.dead_letters.targets import partition_of_key
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
 from tests.simulation.api.declared import Declared, declared, numbers

@@ -2,9 +2,9 @@
 
 import pytest
 
-from node.admin import dead_letter_summary
-from node.consume.dead_letters.selection import decode_arguments, encode_arguments
-from node.metadata.topics.model import is_topic_name
+from node.api.admin import dead_letter_summary
+from node.delivery.dead_letters.selection import decode_arguments, encode_arguments
+from node.store.metadata.topics.model import is_topic_name
 from quorumq import OperationState
 from quorumq.errors import FeatureNotEnabled, InvalidRequest, NotFound
 from quorumq.v1 import admin_pb2 as pb

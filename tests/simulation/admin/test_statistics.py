@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.admin import leader_sample
+from node.api.admin import leader_sample
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin.monitoring_harness import shop

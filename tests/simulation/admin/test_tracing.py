@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.admin.trace import links, service, tracer
-from node.partition import queue
+from node.api.admin.trace import links, service, tracer
+from node.partition.queues import queue
 from quorumq import OriginKind, RecordPresence, TraceState
 from quorumq.errors import InvalidRequest, NotFound
 from quorumq.v1 import admin_pb2 as pb

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from node.auth.failed_logins import USER_FAILURES_BURST
-from node.auth.options import AuthMode, SecurityOptions
+from node.api.auth.failed_logins import USER_FAILURES_BURST
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.tables import encode_fields
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import security_pb2 as pb
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.amqp.client import closes

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.auth.options import AuthMode, SecurityOptions
-from node.produce.service import ProduceLimits
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.log.produce.service import ProduceLimits
 from node.protocols.amqp import methods as m
 from node.protocols.amqp import server
 from node.protocols.amqp.method_codec import method_frame

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.auth.options import AuthMode, SecurityOptions
-from node.consume.queue.scheduling import lease_ahead
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.delivery.queue.scheduling import lease_ahead
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record

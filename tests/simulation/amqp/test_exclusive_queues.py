@@ -2,8 +2,8 @@
 
 import asyncio
 
+from node.messaging.queues.transient.budget import QUEUE_BYTES_MAX
 from node.protocols.amqp import methods as m
-from node.queues.transient.budget import QUEUE_BYTES_MAX
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.amqp.test_publishing import confirmed, confirming

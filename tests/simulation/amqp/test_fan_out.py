@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from node.messaging.queues.transient import forwarding
+from node.messaging.routing import copies
 from node.protocols.amqp import methods as m
-from node.queues.transient import forwarding
-from node.routing import copies
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.routing.exchanges import RoutingCaller

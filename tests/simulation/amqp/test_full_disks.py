@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.api.context import RequestContext
-from node.api.exchange_publishing import RoutedMessage
+from node.api.exchanges.publishing import RoutedMessage
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.consume.queue.scheduling.lease_ahead import TICK_S
+from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.amqp.test_consuming import QUIET_S, fill, numbers, qos

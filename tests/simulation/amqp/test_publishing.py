@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.api import transaction_buffer
-from node.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.transactions import buffer as transaction_buffer
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from tests.simulation.amqp.client import closes
@@ -217,5 +217,5 @@ def test_messages_that_are_costly_to_route_keep_their_order_and_have_a_limit(mon
             await channel.failure()
         assert await bodies(cluster, "q") == sent
 
-    monkeypatch.setattr("node.api.exchange_publishing.STEPS_MAX", 3_000)
+    monkeypatch.setattr("node.api.exchanges.publishing.STEPS_MAX", 3_000)
     simulate(scenario)

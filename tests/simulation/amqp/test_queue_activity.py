@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.consume.queue.leader.activity import WINDOW_S
+from node.delivery.queue.leader.activity import WINDOW_S
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp.harness import simulate
 

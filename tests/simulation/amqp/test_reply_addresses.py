@@ -3,13 +3,13 @@
 import json
 import random
 
+from node.api.access.reply_topics import _hidden_addresses
 from node.api.records import WireProtocol, encode_batch, protocol_data
-from node.api.reply_topics import _hidden_addresses
+from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import encode_fields
-from node.protocols.kafka.record_details import detailed_record
-from node.rpc.produce_request import ReceivedProduce
+from node.protocols.kafka.batches.record_details import detailed_record
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.amqp.client import closes

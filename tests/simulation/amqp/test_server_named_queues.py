@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode, SecurityOptions
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from node.messaging.queues.transient import forwarding, spill
+from node.messaging.queues.transient.budget import TransientBudget
 from node.protocols.amqp import methods as m
-from node.queues.transient import forwarding, spill
-from node.queues.transient.budget import TransientBudget
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.amqp.test_amqp_pressure import at_quota as at_quota
 from tests.simulation.amqp.test_consuming import numbers

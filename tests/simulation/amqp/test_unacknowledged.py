@@ -67,7 +67,7 @@ def test_at_the_limit_a_slow_consumer_continues_and_a_stuck_one_gets_an_error(ex
 
 @pytest.mark.usefixtures("small_limits")
 def test_a_limit_at_the_leader_is_reported_too(monkeypatch):
-    monkeypatch.setattr("node.consume.queue.config.LEASED_RECORDS_MAX", 12)
+    monkeypatch.setattr("node.store.metadata.topics.queue_settings.LEASED_RECORDS_MAX", 12)
 
     async def scenario(cluster):
         channel = await cluster.channel()

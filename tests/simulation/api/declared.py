@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from node.api.records import decode_delivery
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record

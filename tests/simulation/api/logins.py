@@ -5,9 +5,9 @@ import itertools
 
 import pytest
 
+from node.api.auth import scram
+from node.api.auth.credentials import Origin
 from node.api.context import RequestContext
-from node.auth import scram
-from node.auth.credentials import Origin
 from quorumq.v1 import security_pb2 as pb
 
 _connections = itertools.count()

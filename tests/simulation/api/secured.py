@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from node.api.auth.credentials import BearerToken, Origin
+from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.context import RequestContext
 from node.api.records import encode_batch
-from node.auth.credentials import BearerToken, Origin
-from node.auth.options import AuthMode, SecurityOptions
-from node.rpc.errors import RequestRefused
-from node.rpc.produce_request import ReceivedProduce
-from node.services import ServiceOptions
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
+from node.server.services import ServiceOptions
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as security

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 from itertools import count
 
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import messaging_pb2 as pb
 
 _HEARTBEAT_INTERVAL_S = 1.0

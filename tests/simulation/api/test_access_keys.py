@@ -6,9 +6,9 @@ import hmac
 import pytest
 
 from cluster import features
+from node.api.auth.credentials import Origin, SignedRequest
+from node.api.auth.failed_logins import USER_FAILURES_BURST
 from node.api.context import RequestContext
-from node.auth.credentials import Origin, SignedRequest
-from node.auth.failed_logins import USER_FAILURES_BURST
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import QUEUE, caller, refused, root, secured

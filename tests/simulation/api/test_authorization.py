@@ -3,9 +3,9 @@
 import pytest
 import zstandard
 
+from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
-from node.auth.options import AuthMode
-from node.rpc.produce_request import ReceivedProduce
+from node.base.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 import zstandard
 
+from node.api.auth.credentials import Origin
 from node.api.context import RequestContext
 from node.api.records import decode_delivery, encode_batch
-from node.auth.credentials import Origin
-from node.rpc.errors import RequestRefused
-from node.rpc.produce_request import ReceivedProduce
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

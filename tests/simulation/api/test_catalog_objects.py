@@ -7,12 +7,12 @@ from functools import partial
 import zstandard
 
 from cluster import features
-from node.api.queues import QueueSpec
+from node.api.queues.calls import QueueSpec
 from node.api.records import WireProtocol, encode_batch, payload_of, protocol_data
-from node.metadata.objects.commands import PutObject
-from node.metadata.objects.model import OBJECT_BYTES_MAX
-from node.rpc.call import HOLD_S, Deadline
-from node.rpc.produce_request import ReceivedProduce
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.produce_request import ReceivedProduce
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import OBJECT_BYTES_MAX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cluster import features
-from node.api.queues import QueueSpec
+from node.api.queues.calls import QueueSpec
 from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from cluster.controller.commands import Done
-from node.auth import scram
-from node.auth.credentials import Password
-from node.metadata.security.commands import ChangeUser
+from node.api.auth import scram
+from node.api.auth.credentials import Password
+from node.store.metadata.security.commands import ChangeUser
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.logins import connection, hashed_fixture, who  # noqa: F401
 from tests.simulation.api.secured import refused, root, secured

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from node.api.context import RequestContext
-from node.api.publishing import Published
 from node.api.records import encode_batch
-from node.metadata.topics.topic_settings import settings_of
+from node.api.topics.publishing import Published
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
 from node.partition.commands import ExpireProducers
-from node.replica import codec
-from node.rpc.errors import RequestRefused
-from node.rpc.produce_request import ReceivedProduce
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica import codec
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Header, Record

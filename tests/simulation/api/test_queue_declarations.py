@@ -6,8 +6,8 @@ import json
 import pytest
 
 from node.api.context import RequestContext
-from node.api.queues import QueueChange, QueueSpec
-from node.rpc.errors import RequestRefused
+from node.api.queues.calls import QueueChange, QueueSpec
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.api.adapters import ANYONE, api_of, receive, simulate, simulated

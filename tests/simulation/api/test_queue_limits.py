@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from node.records.deaths import deaths_of
+from node.base.records.deaths import deaths_of
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record

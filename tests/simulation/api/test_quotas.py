@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import security_pb2 as security

@@ -5,11 +5,11 @@ import json
 
 import pytest
 
+from node.api.auth.credentials import Origin, Password
+from node.api.auth.failed_logins import USER_FAILURES_BURST
 from node.api.context import RequestContext
-from node.auth.credentials import Origin, Password
-from node.auth.failed_logins import USER_FAILURES_BURST
-from node.metadata.security.model import TOKENS_PER_USER_MAX
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.security.model import TOKENS_PER_USER_MAX
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import security_pb2 as security

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from cluster import features
-from node.queues.replicated.declarations import QueueSpec
+from node.messaging.queues.replicated.declarations import QueueSpec
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record

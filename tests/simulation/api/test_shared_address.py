@@ -3,9 +3,9 @@
 import asyncio
 from contextlib import asynccontextmanager, suppress
 
-from node.auth.credentials import BearerToken, Password, ScramProof
-from node.auth.failed_logins import USER_FAILURES_BURST, USER_FAILURES_PER_S
-from node.rpc.errors import RequestRefused
+from node.api.auth.credentials import BearerToken, Password, ScramProof
+from node.api.auth.failed_logins import USER_FAILURES_BURST, USER_FAILURES_PER_S
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.logins import hashed_fixture, who  # noqa: F401
 from tests.simulation.api.secured import refused, root, secured

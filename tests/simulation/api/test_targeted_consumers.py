@@ -4,16 +4,16 @@ import asyncio
 
 import pytest
 
-from node.consume.push import sources
-from node.consume.push.source import Disposition
-from node.consume.queue.targeting import targeting
+from node.delivery.push import sources
+from node.delivery.push.source import Disposition
+from node.delivery.queue.targeting import targeting
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.api.adapters import ANYONE, api_of, simulate
 from tests.simulation.api.declared import Declared, declared
 from tests.simulation.api.secured import refused
 from tests.simulation.transient.harness import OwningConnection, RecordingReceiver, service_of
-from tests.unit.consume.test_targeting import BLUE, RED, colored
+from tests.unit.delivery.test_targeting import BLUE, RED, colored
 
 both_kinds = pytest.mark.parametrize("is_transient", [False, True], ids=["replicated", "transient"])
 

@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from node.auth.failed_logins import USER_FAILURES_BURST, USER_FAILURES_PER_S
-from node.rpc.errors import RequestRefused
+from node.api.auth.failed_logins import USER_FAILURES_BURST, USER_FAILURES_PER_S
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.secured import QUEUE, batch, caller, refused, secured

@@ -10,11 +10,11 @@ from typing import Any
 from unittest.mock import patch
 
 from cluster import features
-from node.backup.create import BackupCreation
-from node.backup.manifest import Manifest
-from node.backup.restore import BackupRestore
-from node.backup.store import StoredFile
-from node.backup.transfer import Pace, TransferProgress
+from node.cli.backup.create import BackupCreation
+from node.cli.backup.manifest import Manifest
+from node.cli.backup.restore import BackupRestore
+from node.cli.backup.store import StoredFile
+from node.cli.backup.transfer import Pace, TransferProgress
 from node.v1 import backup_pb2 as pb
 from quorumq import Client
 from tests.conformance.delivery_backends import ClusterBackend

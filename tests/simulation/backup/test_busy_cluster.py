@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from cluster import features
-from node.backup import cut, manifest
-from node.backup.errors import BackupFailed
+from node.cli.backup import cut, manifest
+from node.cli.backup.errors import BackupFailed
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 from tests.integration.backups import produce

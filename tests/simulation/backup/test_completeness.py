@@ -7,11 +7,11 @@ from itertools import count
 
 import pytest
 
-from node.backup import inventory, manifest, reader
-from node.backup.cut import ConsistentCut
-from node.backup.errors import BackupDamaged
-from node.backup.transfer import TransferProgress
-from node.backup.verify import verify
+from node.cli.backup import inventory, manifest, reader
+from node.cli.backup.cut import ConsistentCut
+from node.cli.backup.errors import BackupDamaged
+from node.cli.backup.transfer import TransferProgress
+from node.cli.backup.verify import verify
 from node.v1 import backup_pb2 as pb
 from tests.integration.backups import HookedCalls, produce, values
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, play

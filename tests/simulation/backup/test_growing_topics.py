@@ -5,8 +5,8 @@ from itertools import count
 
 import pytest
 
-from node.growth.driver import GrowthDriver
-from node.growth.subscriptions import AddedSubscriptions
+from node.log.partition_growth.driver import GrowthDriver
+from node.log.partition_growth.subscriptions import AddedSubscriptions
 from node.v1 import backup_pb2 as pb
 from node.v1 import growth_pb2
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, play

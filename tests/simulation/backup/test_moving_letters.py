@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from cluster import features
-from node.backup.calls import PartitionId
-from node.rpc.backup_methods import INSPECT_PARTITION
+from node.base.rpc.backup_methods import INSPECT_PARTITION
+from node.cli.backup.calls import PartitionId
 from node.v1 import backup_pb2 as pb
 from tests.integration.backups import HookedCalls, produce
 from tests.simulation.backup.harness import drain, is_capture, play

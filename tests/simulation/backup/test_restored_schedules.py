@@ -6,10 +6,10 @@ import itertools
 import pytest
 
 from node.api.context import RequestContext
-from node.api.exchange_publishing import RoutedMessage
-from node.backup.calls import BackupCalls
-from node.backup.commit_hold import CommitHold
-from node.metadata.objects.model import SCHEDULE_KIND
+from node.api.exchanges.publishing import RoutedMessage
+from node.cli.backup.calls import BackupCalls
+from node.cli.backup.commit_hold import CommitHold
+from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.v1.backup_pb2 import ExportCatalogRequest
 from quorumq.v1 import schedules_pb2 as pb
 from quorumq.v1.records_pb2 import Record

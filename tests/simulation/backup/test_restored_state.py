@@ -5,11 +5,11 @@ import re
 
 import pytest
 
-from node.auth.options import AuthMode, SecurityOptions
-from node.backup.calls import BackupCalls
-from node.backup.create import BackupCreation
-from node.backup.restore import BackupRestore
-from node.backup.transfer import Pace, TransferProgress
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.cli.backup.calls import BackupCalls
+from node.cli.backup.create import BackupCreation
+from node.cli.backup.restore import BackupRestore
+from node.cli.backup.transfer import Pace, TransferProgress
 from node.protocols.amqp import methods as m
 from node.v1 import backup_pb2 as pb
 from quorumq.v1.records_pb2 import Record

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from node.backup.commit_hold import HOLD_S
-from node.rpc.backup_methods import HOLD_COMMITS
-from node.rpc.errors import RequestRefused
+from node.base.rpc.backup_methods import HOLD_COMMITS
+from node.base.rpc.errors import RequestRefused
+from node.cli.backup.commit_hold import HOLD_S
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import TransactionAborted
 from tests.conformance.delivery_backends import ClusterBackend

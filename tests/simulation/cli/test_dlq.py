@@ -5,7 +5,7 @@ import asyncio
 import click
 import pytest
 
-from node.cli import dlq
+from node.cli.messages import dlq
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import in_cluster
 from tests.simulation.admin.test_routed_letter_monitoring import trace

@@ -7,8 +7,8 @@ from datetime import timedelta
 
 import pytest
 
-from node.cli import failures
-from node.cli.exchange_publish import LinePublisher
+from node.cli.framework import failures
+from node.cli.messages.exchange_publish import LinePublisher
 from quorumq import errors
 from quorumq.v1.records_pb2 import Record
 from tests.conformance.delivery_backends import in_cluster

@@ -6,7 +6,7 @@ from base64 import b64encode
 import pytest
 
 from cluster import features
-from node.auth import imported_hashes
+from node.api.auth import imported_hashes
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.logins import hashed_fixture  # noqa: F401
 from tests.simulation.backup.harness import BackupScene

@@ -7,13 +7,13 @@ from collections import Counter
 
 import pytest
 
-from node.cli.import_report import print_report
-from node.cli.output import Output
+from node.cli.framework.output import Output
+from node.cli.resources.import_report import print_report
 from node.protocols.amqp import methods as m
-from node.rabbitmq_import import applying
-from node.rabbitmq_import.definitions import DefinitionsFile
-from node.rabbitmq_import.plan import ImportPlan
-from node.rabbitmq_import.report import ImportReport
+from node.protocols.rabbitmq_import import applying
+from node.protocols.rabbitmq_import.definitions import DefinitionsFile
+from node.protocols.rabbitmq_import.plan import ImportPlan
+from node.protocols.rabbitmq_import.report import ImportReport
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp.harness import simulate
 

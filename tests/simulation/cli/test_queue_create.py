@@ -2,7 +2,8 @@
 
 from click.testing import CliRunner
 
-from node.cli import given_names, queues
+from node.cli.framework import given_names
+from node.cli.resources import queues
 from tests.conformance.delivery_backends import in_cluster
 
 

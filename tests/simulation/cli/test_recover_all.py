@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from cluster.worker_address import WORKER_ID_STEP
-from node.cli import recovery
-from node.cli.failures import CommandFailed
+from node.cli.framework.failures import CommandFailed
+from node.cli.nodes import recovery
 from quorumq import connect
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import pytest
 
-from node.cli import recovery
-from node.storage import keys
+from node.cli.nodes import recovery
+from node.store.storage import keys
 from quorumq import QuorumqError
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.admin_harness import play

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.cli.top import look
+from node.cli.activity.top import look
 from tests.conformance.delivery_backends import DeliveryBackend, in_cluster
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cluster import features
-from node.cli.cluster import problems_of, warnings_of
+from node.cli.nodes.cluster import problems_of, warnings_of
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.clocks.harness import (

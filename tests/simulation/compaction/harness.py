@@ -8,8 +8,8 @@ from random import Random
 from typing import Any
 
 from cluster.host_options import HostOptions
-from node.broker import BrokerOptions
-from node.records.compression import decompressed
+from node.base.records.compression import decompressed
+from node.server.broker import BrokerOptions
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.v1 import admin_pb2 as admin

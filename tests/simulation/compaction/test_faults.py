@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.replica import compaction_pass
+from node.store.replica import compaction_pass
 from quorumq import methods
 from quorumq.errors import QuorumqError
 from quorumq.v1 import messaging_pb2 as pb

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from node.replica.sweeper import CompactionSweeper
-from node.rpc import backup_methods
+from node.base.rpc import backup_methods
+from node.store.replica.sweeper import CompactionSweeper
 from node.v1 import backup_pb2 as backup
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin

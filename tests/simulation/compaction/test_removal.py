@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from node.partition.commands import SeekQueue
-from node.replica import compaction_pass
-from node.replica.codec import encode
+from node.store.replica import compaction_pass
+from node.store.replica.codec import encode
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

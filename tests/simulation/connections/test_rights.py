@@ -2,7 +2,7 @@
 
 import json
 
-from node.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode, SecurityOptions
 from quorumq.v1 import connections_pb2 as pb
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.api.secured import ROOT_TOKEN, Secured, refused, root

@@ -10,16 +10,16 @@ from typing import cast
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.consume.consumer_stream import WINDOW_RECORDS_MAX, ConsumerStream
-from node.consume.queue.leader.dispatcher import Dispatcher
-from node.consume.queue.leader.queue_leader import QueueLeader
-from node.consume.queue.scheduling.attached import AttachedConsumer
-from node.consume.queue.scheduling.messages import record_sizes
+from node.base.rpc.call import Call
+from node.base.rpc.errors import RequestRefused
+from node.delivery.consumer_stream import WINDOW_RECORDS_MAX, ConsumerStream
+from node.delivery.queue.leader.dispatcher import Dispatcher
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.messages import record_sizes
 from node.partition.commands import UNSTAMPED, Append, DropPositions, Stamp
-from node.partition.queue_turn import QueueTurn
-from node.replica import codec
-from node.rpc.call import Call
-from node.rpc.errors import RequestRefused
+from node.partition.queues.turn import QueueTurn
+from node.store.replica import codec
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq import methods
@@ -188,7 +188,7 @@ def test_a_record_too_large_for_two_consumers_is_told_to_each_once(ordered_by_ke
 def test_a_queue_full_of_retries_gives_no_others_and_keeps_quiet(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for module in ("node.partition.queue", "node.consume.queue.scheduling.scheduler"):
+    for module in ("node.partition.queues.queue", "node.delivery.queue.scheduling.scheduler"):
         monkeypatch.setattr(f"{module}.QUEUE_ROWS_MAX", 5)
 
     async def scenario(cluster: SimCluster) -> None:
@@ -232,7 +232,7 @@ def test_a_queue_that_waits_for_a_damaged_record_lets_its_node_rest() -> None:
 
 
 def test_a_consumer_beyond_the_limits_is_told_which(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.partition.queue.SESSIONS_MAX", 1)
+    monkeypatch.setattr("node.partition.queues.queue.SESSIONS_MAX", 1)
 
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -355,7 +355,7 @@ def test_a_batch_is_measured_once_however_many_leases_it_becomes(
         measured.append(len(batch))
         return record_sizes(batch)
 
-    monkeypatch.setattr("node.consume.queue.scheduling.batch_sizes.record_sizes", measure)
+    monkeypatch.setattr("node.delivery.queue.scheduling.batch_sizes.record_sizes", measure)
 
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)

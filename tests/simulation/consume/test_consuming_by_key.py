@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from node.consume.queue.scheduling import key_order
+from node.delivery.queue.scheduling import key_order
 from node.partition.offset_bits import runs
-from node.partition.queue import Queue
+from node.partition.queues.queue import Queue
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.v1 import admin_pb2 as admin

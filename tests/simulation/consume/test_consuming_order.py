@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.records.ingest import FEATURE_LEVELS
+from node.base.records.ingest import FEATURE_LEVELS
 from quorumq import methods
 from quorumq.records import encoded_header
 from quorumq.v1 import admin_pb2 as admin

@@ -7,7 +7,7 @@ import asyncio
 
 import pytest
 
-from node.consume.stream.commits import COMMITS_MAX
+from node.delivery.stream.commits import COMMITS_MAX
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from node.consume.dead_letters.mover import retry_after_s
-from node.records.ingest import HEADERS_MAX, SCHEDULED
-from node.replica.store import row_columns, row_features
+from node.base.records.ingest import HEADERS_MAX, SCHEDULED
+from node.delivery.dead_letters.mover import retry_after_s
+from node.store.replica.store import row_columns, row_features
 from quorumq import methods
 from quorumq.errors import InvalidRequest
 from quorumq.v1 import admin_pb2 as admin

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from node.partition.queue import Queue
+from node.partition.queues.queue import Queue
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import create
 from tests.simulation.cluster import SimCluster, SimNode

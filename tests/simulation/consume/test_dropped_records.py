@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.partition import queue
+from node.partition.queues import queue
 from quorumq import RecordOptions
 from quorumq.v1 import admin_pb2
 from tests.conformance.delivery_backends import ClusterBackend

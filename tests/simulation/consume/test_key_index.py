@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.consume.queue.scheduling import key_order
+from node.delivery.queue.scheduling import key_order
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.test_consuming_order import create_newest, store_each
 from tests.simulation.consuming_harness import SimConsumer

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.consume.queue.leader.leader_link import LeaderLink
-from node.consume.queue.scheduling.delay import TICK_MS
+from node.delivery.queue.leader.leader_link import LeaderLink
+from node.delivery.queue.scheduling.delay import TICK_MS
 from node.v1 import consume_pb2 as own
 from quorumq import RecordOptions
 from quorumq.v1 import messaging_pb2 as pb

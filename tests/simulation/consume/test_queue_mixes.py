@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from node.consume.queue.scheduling.delay import DelayPolicy
-from node.consume.queue.scheduling.key_order import KeyOrderPolicy
-from node.consume.queue.session.demand import DemandPool
-from node.consume.queue.session.window import CreditWindow
+from node.delivery.queue.scheduling.delay import DelayPolicy
+from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
+from node.delivery.queue.session.demand import DemandPool
+from node.delivery.queue.session.window import CreditWindow
 from tests.simulation.queue_mix.liveness import Stalled
 from tests.simulation.queue_mix.mix import Mix, draw_mix
 from tests.simulation.queue_mix.run import run_mix

@@ -14,8 +14,8 @@ import pytest
 
 from cluster.tasks import TaskGroup
 from node.partition.offset_bits import runs
-from node.partition.queue import Queue
-from node.partition.queue_rows import Row
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Row
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.errors import QuorumqError

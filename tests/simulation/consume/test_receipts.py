@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from node.api.context import RequestContext
-from node.consume.queue.receipts import receipts_of
+from node.delivery.queue.receipts import receipts_of
 from node.v1 import wire_pb2 as wire
 from quorumq import methods
 from quorumq.errors import InvalidRequest, QuorumqError

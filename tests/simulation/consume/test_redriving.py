@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node.consume.dead_letters.letters import batch_of as batch_of_bytes
-from node.consume.dead_letters.letters import encoded
-from node.metadata.partition_router import propose
+from node.delivery.dead_letters.letters import batch_of as batch_of_bytes
+from node.delivery.dead_letters.letters import encoded
 from node.partition.commands import Append
 from node.partition.machine import PartitionMachine
+from node.store.metadata.partition_router import propose
 from quorumq import methods
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as admin

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from cluster import features
-from node.consume.queue.scheduling.lease_ahead import TICK_S
+from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from quorumq.fetching import Responses
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend

@@ -18,7 +18,7 @@ from tests.simulation.consume.test_consuming_order import create_newest
 from tests.simulation.consume.test_transaction_inputs import ABORT, Steps
 from tests.simulation.consuming_harness import QUEUE, SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import batch_of, group_of, play, store, transfer_leadership
-from tests.unit.consume.test_targeting import BLUE, RED, colored
+from tests.unit.delivery.test_targeting import BLUE, RED, colored
 
 COLORS = {"r": "red", "b": "blue"}
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from node.metadata.topics import subscription_settings
+from node.store.metadata.topics import subscription_settings
 from quorumq import QuorumqError, methods
 from quorumq.records import encoded_header
 from quorumq.v1 import admin_pb2 as admin

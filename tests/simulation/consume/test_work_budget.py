@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from node.consume.queue.scheduling import budget
-from node.filters.subjects import SubjectTrie
+from node.base.filters.subjects import SubjectTrie
+from node.delivery.queue.scheduling import budget
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.produce.test_produce_seams import lead

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from cluster import features
-from node.cli import recovery
-from node.metadata.topics.model import TRANSACTIONS_TOPIC
-from node.rpc.call import Deadline
+from node.base.rpc.call import Deadline
+from node.cli.nodes import recovery
+from node.store.metadata.topics.model import TRANSACTIONS_TOPIC
 from quorumq.v1 import admin_pb2 as admin
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.admin_harness import play

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from node.api.context import RequestContext
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import transactions_pb2 as pb
 from tests.simulation.api.adapters import simulate, simulated
 from tests.simulation.coordinator.harness import (

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.api.exchange_publishing import RoutedMessage
+from node.api.exchanges.publishing import RoutedMessage
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.filters.selector import Selector
+from node.base.filters.selector import Selector
 from tests.simulation.stomp.harness import simulate
 
 SELECTOR = " OR ".join(["a LIKE '%ab%'"] * 150 + ["wanted IS NOT NULL"])

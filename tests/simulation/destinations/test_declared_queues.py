@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.api.context import RequestContext
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.consume.test_redriving import ended

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.names import escape
-from node.auth.options import AuthMode, SecurityOptions
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from node.protocols.amqp import methods as m

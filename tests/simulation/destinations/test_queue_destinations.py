@@ -6,7 +6,7 @@ import pytest
 
 from node.api.context import RequestContext
 from node.api.records import WireProtocol
-from node.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, JavaShort
+from node.base.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, JavaShort
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from node.protocols.activemq.destinations.message import BodyType, Nested

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from node.messaging.schedules.directory import ScheduleDirectory
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
-from node.schedules.directory import ScheduleDirectory
 from tests.simulation.destinations.harness import fails, simulate, simulated
 
 MANAGEMENT = "topic://ActiveMQ.Scheduler.Management"

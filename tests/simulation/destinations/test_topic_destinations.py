@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.api.context import RequestContext
-from node.api.destination_directory import matches
+from node.api.destinations.directory import matches
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as queues

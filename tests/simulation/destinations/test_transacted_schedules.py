@@ -8,13 +8,13 @@ import pytest
 
 from cluster import features
 from node.api.context import RequestContext
-from node.api.transactions import TransactionApi
-from node.metadata.objects.model import SCHEDULE_KIND
+from node.api.transactions.calls import TransactionApi
+from node.base.rpc.errors import RequestRefused
+from node.messaging.schedules import rounds
+from node.messaging.schedules.service import ScheduleService
 from node.partition.coordinator import rows
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
-from node.rpc.errors import RequestRefused
-from node.schedules import rounds
-from node.schedules.service import ScheduleService
+from node.store.metadata.objects.model import SCHEDULE_KIND
 from quorumq.v1.schedules_pb2 import ListSchedulesRequest
 from tests.simulation.coordinator.harness import machines
 from tests.simulation.destinations.harness import fails, simulate, simulated
@@ -112,7 +112,7 @@ async def test_a_crash_before_the_commit_leaves_no_schedule(cluster):
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_a_transaction_that_is_repeated_after_a_crash_schedules_once(is_committed):
     async def scenario(cluster):
-        with patch("node.schedules.timer.GRACE_MS", 3_600_000):
+        with patch("node.messaging.schedules.timer.GRACE_MS", 3_600_000):
             jms = await prepared(cluster, plain=())
             await crash(cluster, await commit_until(jms, is_committed=is_committed))
             await (await prepared(cluster)).client.commit(1)
@@ -162,7 +162,10 @@ async def test_the_outcome_is_remembered_while_a_schedule_is_pending(cluster):
             await (await prepared(cluster)).client.commit(1)
             await asyncio.sleep(90)
         await assert_delivered(cluster, EVERYTHING)
-    with patch.object(rows, "SESSION_IDLE_MS", 1_000), patch("node.schedules.timer.FINISHED_MS", 0):
+    with (
+        patch.object(rows, "SESSION_IDLE_MS", 1_000),
+        patch("node.messaging.schedules.timer.FINISHED_MS", 0),
+    ):
         await cluster.until(lambda: not has_session(), "expiry of the sessions", within_s=120)
 
 

@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any
 
 from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis import entry_adding, entry_changes, entry_following, entry_reading
 from node.protocols.redis.handlers import CommandError, Encoded, EncodedParts, NullArray, Pairs
-from node.replica.local import LocalReplica
-from node.rpc.errors import RequestRefused
+from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2
 from tests.simulation.cluster import SimCluster
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.redis import entry_reading
-from node.rpc.errors import RequestRefused
 from tests.integration.backups import produce, pull, values
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 from tests.simulation.backup.harness import drain, play

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from cluster import features
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from tests.integration.backups import produce
 from tests.simulation.backup.harness import play
 from tests.simulation.clocks.harness import DAY_MS, GRACE_S, move_clocks, restart

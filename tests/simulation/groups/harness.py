@@ -7,7 +7,8 @@ import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.api.context import RequestContext
-from node.api.groups import (
+from node.api.records import encode_batch
+from node.api.topics.groups import (
     CommittedOffset,
     GroupAssignment,
     GroupError,
@@ -16,8 +17,7 @@ from node.api.groups import (
     GroupSync,
     MemberClaim,
 )
-from node.api.records import encode_batch
-from node.rpc.produce_request import ReceivedProduce
+from node.base.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record

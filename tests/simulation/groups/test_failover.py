@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from node.api.groups import GroupRefused, GroupState
-from node.rpc.errors import RequestRefused
-from node.services import ServiceOptions
+from node.api.topics.groups import GroupRefused, GroupState
+from node.base.rpc.errors import RequestRefused
+from node.server.services import ServiceOptions
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.groups.harness import (
     SESSION_S,

@@ -7,11 +7,11 @@ from collections import Counter
 import pytest
 
 from cluster import features
-from node.consume.groups import coordinator, offsets
-from node.metadata.objects import group_summary
-from node.metadata.objects.group_records import stored_keys
-from node.metadata.topics import apply, subscription_settings
-from node.rpc.fan_out import ask_each
+from node.base.rpc.fan_out import ask_each
+from node.delivery.kafka_groups import coordinator, offsets
+from node.store.metadata.objects import group_summary
+from node.store.metadata.objects.group_records import stored_keys
+from node.store.metadata.topics import apply, subscription_settings
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of, simulate
 from tests.simulation.api.secured import refused

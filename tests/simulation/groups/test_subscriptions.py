@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.api.groups import GroupState
-from node.consume.groups import coordinator
+from node.api.topics.groups import GroupState
+from node.delivery.kafka_groups import coordinator
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated

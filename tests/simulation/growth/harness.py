@@ -4,8 +4,8 @@ import asyncio
 
 from cluster.controller.commands import Done
 from node.api.records import decode_delivery, encode_batch
-from node.metadata.topics.commands import BeginGrowth
-from node.rpc.produce_request import ReceivedProduce
+from node.base.rpc.produce_request import ReceivedProduce
+from node.store.metadata.topics.commands import BeginGrowth
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

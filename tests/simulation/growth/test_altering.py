@@ -7,7 +7,7 @@ import pytest
 
 from cluster import features
 from cluster.controller.commands import Done
-from node.metadata.topics.commands import AllocateProducerIds, FinishGrowth
+from node.store.metadata.topics.commands import AllocateProducerIds, FinishGrowth
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.api.records import encode_batch
-from node.rpc.produce_request import ReceivedProduce
+from node.base.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

@@ -5,7 +5,7 @@ import asyncio
 from kafka.protocol.consumer import FetchRequest
 from kafka.protocol.producer import InitProducerIdRequest, ProduceRequest
 
-from node.protocols.kafka.batch_format import KafkaBatchHeader, framed
+from node.protocols.kafka.batches.batch_format import KafkaBatchHeader, framed
 from node.protocols.kafka.errors import KafkaCode
 from tests.fuzz.kafka import plain_records, read_back
 

@@ -10,7 +10,7 @@ from kafka.protocol.consumer import FetchRequest
 from kafka.protocol.metadata import ApiVersionsRequest, MetadataRequest
 from kafka.protocol.producer import ProduceRequest
 
-from node.auth.quotas import Traffic
+from node.api.auth.quotas import Traffic
 from node.protocols.connection import budget, pipelined, request_pools
 from node.protocols.kafka import connection
 from node.protocols.kafka.codec import parse_request

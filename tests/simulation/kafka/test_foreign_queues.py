@@ -3,8 +3,8 @@
 from kafka.protocol import admin as wire
 from kafka.protocol.metadata import MetadataRequest
 
-from node.auth import server_named
-from node.auth.permissions import AuthMethod, Principal
+from node.api.auth import server_named
+from node.api.auth.permissions import AuthMethod, Principal
 from node.protocols.kafka.errors import KafkaCode
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest

@@ -14,8 +14,8 @@ from kafka.protocol.metadata import ApiVersionsRequest, MetadataRequest
 from kafka.protocol.producer import ProduceRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
-from node.auth.failed_logins import TURN_WAIT_S_MAX, USER_FAILURES_BURST, USER_FAILURES_PER_S
-from node.auth.options import AuthMode, SecurityOptions
+from node.api.auth.failed_logins import TURN_WAIT_S_MAX, USER_FAILURES_BURST, USER_FAILURES_PER_S
+from node.api.auth.options import AuthMode, SecurityOptions
 from node.protocols.kafka.connection import LOGIN_BYTES_MAX, LOGIN_S_MAX
 from node.protocols.kafka.errors import KafkaCode as Code
 from quorumq.v1 import security_pb2 as pb

@@ -4,8 +4,8 @@ import gzip
 
 from kafka.protocol.producer import ProduceRequest
 
-from node.protocols.kafka.batch_format import KafkaBatchHeader, framed
-from node.protocols.kafka.decompression import KafkaCodec
+from node.protocols.kafka.batches.batch_format import KafkaBatchHeader, framed
+from node.protocols.kafka.batches.decompression import KafkaCodec
 from node.protocols.kafka.errors import KafkaCode as Code
 from node.protocols.kafka.produce import RECORD_ERRORS_MAX
 from tests.fuzz.kafka import plain_records

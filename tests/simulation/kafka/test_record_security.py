@@ -7,8 +7,8 @@ from kafka.protocol.consumer import FetchRequest
 from kafka.protocol.producer import ProduceRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
+from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.context import RequestContext
-from node.auth.options import AuthMode, SecurityOptions
 from node.partition.commands import SequenceRules
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.api.secured import ROOT_TOKEN, Secured, batch, refused

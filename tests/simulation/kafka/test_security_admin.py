@@ -8,10 +8,10 @@ from kafka.protocol import admin as wire
 from kafka.protocol.metadata import MetadataRequest
 
 from cluster import features
+from node.api.auth.credentials import Origin, Password
+from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
-from node.auth.credentials import Origin, Password
-from node.auth.permissions import Action, Permission
-from node.protocols.kafka.acl_bindings import (
+from node.protocols.kafka.admin.acl_bindings import (
     ALLOW,
     ANY,
     LITERAL,

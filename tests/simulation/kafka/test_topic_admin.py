@@ -8,9 +8,9 @@ from kafka.protocol import admin as wire
 import quorumq
 from cluster import features
 from node.api.context import RequestContext
-from node.metadata.topics.topic_settings import settings_of
-from node.protocols.kafka.config_types import DEFAULTS
+from node.protocols.kafka.admin.config_types import DEFAULTS
 from node.protocols.kafka.errors import KafkaCode as Code
+from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1 import admin_pb2 as pb
 from tests.integration import backups
 from tests.simulation.kafka.admin import APPEND, DELETE, SET, SUBTRACT, alter, overrides

@@ -8,7 +8,7 @@ from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 
 from cluster import features
-from node.protocols.kafka.batch_encoder import gap_marker
+from node.protocols.kafka.batches.batch_encoder import gap_marker
 from node.protocols.kafka.errors import KafkaCode
 from tests.simulation.groups.harness import SimulatedMember, coordinator_of, fails
 from tests.simulation.kafka.harness import KafkaCluster, simulate

@@ -9,7 +9,7 @@ from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest
 from kafka.protocol.producer import ProduceRequest
 from kafka.protocol.producer import transaction as wire
 
-from node.protocols.kafka.batch_format import TRANSACTIONAL, KafkaBatchHeader, framed
+from node.protocols.kafka.batches.batch_format import TRANSACTIONAL, KafkaBatchHeader, framed
 from node.protocols.kafka.errors import KafkaCode
 from tests.fuzz.kafka import plain_records
 from tests.simulation.kafka.records import TOPIC, fetch, values_in

@@ -5,8 +5,8 @@ from contextlib import suppress
 
 import pytest
 
+from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.context import RequestContext
-from node.auth.options import AuthMode, SecurityOptions
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame
 from node.protocols.activemq.openwire.connection import NEGOTIATION_S_MAX

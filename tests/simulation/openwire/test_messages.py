@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from node.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, JavaShort
+from node.base.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, JavaShort
 from node.protocols.activemq.destinations.message import Nested
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.frame_input import MESSAGE_FRAME_BYTES_MAX

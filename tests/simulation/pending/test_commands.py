@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from node.api import stream_groups
-from node.entries import batch, pages
-from node.pending import operations, proposer, window
+from node.api.redis_streams import groups as stream_groups
+from node.delivery.redis_groups import operations, proposer, window
+from node.log.redis_streams import batch, pages
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 from tests.simulation.backup.harness import play
 from tests.simulation.entries.harness import leading

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cluster import features
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from tests.simulation.cluster import SimCluster
 from tests.simulation.entries.harness import group_of, leading
 from tests.simulation.loop import run_simulation

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq import QuorumqError
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster

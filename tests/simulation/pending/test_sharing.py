@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from node.consume.groups.model import CommittedOffset, MemberClaim
+from node.base.rpc.errors import RequestRefused
+from node.delivery.kafka_groups.model import CommittedOffset, MemberClaim
 from node.protocols.amqp import methods
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_commands import prepare_xack
-from node.rpc.errors import RequestRefused
 from quorumq import RecordOptions
 from tests.integration.backups import pull, values
 from tests.simulation.amqp.harness import simulate

@@ -11,8 +11,8 @@ import pytest
 
 from cluster import features
 from cluster.raft.state import RaftOptions
-from node.produce.send_queue import SENT_AT_ONCE_MAX
-from node.rpc.produce_request import received_call
+from node.base.rpc.produce_request import received_call
+from node.log.produce.send_queue import SENT_AT_ONCE_MAX
 from quorumq import methods
 from quorumq.errors import QuorumqError
 from quorumq.produce_link import ProduceLink

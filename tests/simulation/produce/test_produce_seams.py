@@ -13,9 +13,9 @@ import pytest
 
 from cluster.raft.errors import RaftRefused
 from cluster.raft.state import RaftOptions
-from node.produce.service import ProduceLimits
-from node.produce.stream import ProduceSession
-from node.services import ServiceOptions
+from node.log.produce.service import ProduceLimits
+from node.log.produce.stream import ProduceSession
+from node.server.services import ServiceOptions
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 from quorumq import methods

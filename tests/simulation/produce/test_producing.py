@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
+from node.log.produce.batch import ProducedBatch
 from node.partition.commands import PRODUCER_WINDOW_BATCHES
-from node.produce.batch import ProducedBatch
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.errors import from_status

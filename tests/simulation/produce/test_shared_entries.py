@@ -6,7 +6,7 @@ import pytest
 
 from cluster import features
 from node.partition.dedup import COMMAND_RECORDS_MAX
-from node.replica import codec
+from node.store.replica import codec
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2

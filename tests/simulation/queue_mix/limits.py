@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from node.consume.dead_letters import mover
-from node.consume.queue.scheduling import (
+from node.delivery.dead_letters import mover
+from node.delivery.queue.scheduling import (
     attached,
     budget,
     classification,
@@ -18,7 +18,7 @@ from node.consume.queue.scheduling import (
     lease_builder,
     scheduler,
 )
-from node.partition import queue
+from node.partition.queues import queue
 
 
 @dataclass(frozen=True)

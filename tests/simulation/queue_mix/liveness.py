@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from node.partition.queue import Queue
+from node.partition.queues.queue import Queue
 from tests.simulation.queue_mix.model import Job, deliverable
 from tests.simulation.queue_mix.workers import Worker
 

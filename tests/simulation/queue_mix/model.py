@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from node.consume.queue.scheduling import key_order
-from node.consume.queue.scheduling.delay import TICK_MS
-from node.partition import queue as queue_module
+from node.delivery.queue.scheduling import key_order
+from node.delivery.queue.scheduling.delay import TICK_MS
 from node.partition.offset_bits import offsets_of
-from node.partition.queue import Queue
-from node.partition.queue_rows import Row
+from node.partition.queues import queue as queue_module
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Row
 
 R = TypeVar("R", bound=Row)
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.partition.queue import Queue
+from node.partition.queues.queue import Queue
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

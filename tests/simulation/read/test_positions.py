@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from node.metadata.topics import commands as t
-from node.metadata.topics.model import SubscriptionKind
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.model import SubscriptionKind
 from quorumq import methods
 from quorumq.v1 import errors_pb2
 from quorumq.v1 import messaging_pb2 as pb

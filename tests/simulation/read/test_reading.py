@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from node.partition.commands import Trim
-from node.replica import codec
+from node.store.replica import codec
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.errors import QuorumqError, from_status

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from node.read.local import TURN_BYTES
-from node.services import ServiceOptions
+from node.log.read.local import TURN_BYTES
+from node.server.services import ServiceOptions
 from quorumq.channel import CallFailed, ResponseStream
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation

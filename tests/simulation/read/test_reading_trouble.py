@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.metadata.topics import commands as t
+from node.store.metadata.topics import commands as t
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.errors import from_status

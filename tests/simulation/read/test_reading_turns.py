@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.read.local import TURN_BYTES, Cursor, LocalSource
-from node.read.request import MESSAGE_BYTES, ReceiveLimits
+from node.log.read.local import TURN_BYTES, Cursor, LocalSource
+from node.log.read.request import MESSAGE_BYTES, ReceiveLimits
 from node.v1 import wire_pb2 as wire
 from tests.simulation.cluster import SimCluster
 from tests.simulation.reading_harness import (

@@ -5,7 +5,7 @@ from hashlib import blake2b
 import pytest
 
 from node.api.work import completed
-from node.partition.entries.ids import pack_runs
+from node.partition.redis_streams.ids import pack_runs
 from node.protocols.redis.entry_fields import fitting_record
 from node.protocols.redis.entry_options import parse_xadd
 from node.protocols.redis.entry_replies import entry_replies

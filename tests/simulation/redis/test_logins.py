@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from node.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode, SecurityOptions
 from node.protocols.redis.connection import LOGIN_S_MAX
 from quorumq.v1 import connections_pb2
 from quorumq.v1 import security_pb2 as pb

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from node.admin.connections import activity
-from node.admin.connections.filters import Selection
-from node.admin.connections.model import ConsumerState
-from node.observability.subscription_metrics import SubscriptionSums
-from node.pending import presence
+from node.api.admin.connections import activity
+from node.api.admin.connections.filters import Selection
+from node.api.admin.connections.model import ConsumerState
+from node.delivery.redis_groups import presence
+from node.server.observability.subscription_metrics import SubscriptionSums
 from quorumq.v1 import connections_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.entries.harness import leading

@@ -14,8 +14,8 @@ from cluster.group import Group
 from cluster.host_options import HostOptions
 from cluster.interfaces import WriteBatch
 from node.partition.commands import CommitPositions, PositionCommit
-from node.replica import codec
-from node.storage import keys
+from node.store.replica import codec
+from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.damage import replica_of
 from tests.simulation.loop import run_simulation

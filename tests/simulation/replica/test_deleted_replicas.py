@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node.broker import Broker
-from node.metadata.topics import commands as t
-from node.storage import keys
+from node.server.broker import Broker
+from node.store.metadata.topics import commands as t
+from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer

@@ -11,11 +11,11 @@ import pytest
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.group import Group, ProposalOutcomeUnknown
 from cluster.host import Host
-from node.observability.health import Health
 from node.partition.commands import Append, Appended
-from node.replica import codec
-from node.replica.local import LocalReplica
-from node.storage import keys
+from node.server.observability.health import Health
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.store.storage import keys
 from tests.simulation.cluster import SimCluster
 from tests.simulation.damage import change_checkpoint_version, replica_of
 from tests.simulation.loop import run_simulation

@@ -11,9 +11,9 @@ import pytest
 
 from cluster.controller import commands as c
 from cluster.controller import model as m
-from node.metadata.topics import commands as t
 from node.partition.commands import CommitPositions, PositionCommit, Trim
-from node.replica import codec
+from node.store.metadata.topics import commands as t
+from node.store.replica import codec
 from quorumq.errors import QuorumqError
 from tests.simulation.admin_harness import create, produce
 from tests.simulation.cluster import SimNode
@@ -46,7 +46,7 @@ async def started(random: Random, nodes: int, *assignment: int) -> Members:
 
 
 def fill(node: SimNode, *, room_bytes: int = 0) -> None:
-    """As node/storage/disk_watch.py does where there is no room."""
+    """As node/store/storage/disk_watch.py does where there is no room."""
     assert node.broker is not None
     node.engine.room_bytes = room_bytes
     node.disk.full = True

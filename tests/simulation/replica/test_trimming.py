@@ -12,9 +12,9 @@ import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.host_options import HostOptions
-from node.broker import BrokerOptions
 from node.partition.commands import Trim
-from node.replica import codec
+from node.server.broker import BrokerOptions
+from node.store.replica import codec
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

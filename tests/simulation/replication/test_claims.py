@@ -10,7 +10,7 @@ import pytest
 
 from cluster.api import MistakenFounding
 from cluster.interfaces import shown
-from node.cli.cluster import problems_of, warnings_of
+from node.cli.nodes.cluster import problems_of, warnings_of
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin.test_operations import ended

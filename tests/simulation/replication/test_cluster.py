@@ -25,8 +25,8 @@ from node.partition.commands import (
     Settings,
     Trim,
 )
-from node.replica import codec
-from node.replica.local import LocalReplica
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 from tests.simulation.network import NetworkFaults

@@ -15,8 +15,8 @@ from cluster.controller import commands as c
 from cluster.controller import model as m
 from cluster.interfaces import Envelope, Peer
 from cluster.tasks import TaskGroup
-from node.metadata.catalog import TopicCatalog
-from node.metadata.topics import commands as t
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics import commands as t
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import SimClock, run_simulation
 from tests.simulation.replication.test_cluster import Writer, agreed, check_exactly_once
@@ -403,7 +403,7 @@ def test_the_controller_keeps_an_odd_number_of_voters(nodes: int) -> None:
 @pytest.mark.longer
 def test_after_a_power_cut_nothing_that_was_moved_away_comes_back() -> None:
     """The catalog replays the past on every node at once; replicas of the past must not wake up and
-    elect a leader of their own (node/replica/local.py)."""
+    elect a leader of their own (node/store/replica/local.py)."""
 
     async def scenario(cluster: Members) -> None:
         await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))

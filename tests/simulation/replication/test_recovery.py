@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.metadata.topics import commands as t
+from node.store.metadata.topics import commands as t
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2

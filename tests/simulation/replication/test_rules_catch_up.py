@@ -15,10 +15,10 @@ from cluster.interfaces import CatchUpChunk, CatchUpRequest, PeerError
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
 from cluster.v1.calls_pb2 import RecoveryRequest
+from node.partition.cleanup.holes import Hole
 from node.partition.commands import Append, CommitPositions, PositionCommit, Trim
-from node.partition.holes import Hole
-from node.replica import codec
-from node.storage import keys
+from node.store.replica import codec
+from node.store.storage import keys
 from tests.simulation.cluster import SimCluster
 from tests.simulation.damage import change_checkpoint_version, replica_of
 from tests.simulation.loop import run_simulation

@@ -10,8 +10,8 @@ import pytest
 
 from cluster.interfaces import CorruptEntry, LostDurableData, StorageError
 from node.partition.commands import Append, Appended
-from node.replica import codec
-from node.storage import keys
+from node.store.replica import codec
+from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation
 from tests.simulation.memory_engine import MemoryEngine
@@ -110,7 +110,7 @@ def test_r14_a_flipped_bit_in_the_synced_log_makes_a_node_start_anew_and_never_w
     seed: int,
 ) -> None:
     """Bug classes 9 and 12: a damaged log must not vote or acknowledge as if it were shorter. It is
-    noticed before the replica exists; node/server.py then sets the folder aside, which is a wipe,
+    noticed before the replica exists; the server then sets the folder aside, which is a wipe,
     and the node gets everything again under other replica ids (rule R12)."""
 
     async def scenario(random: Random) -> None:

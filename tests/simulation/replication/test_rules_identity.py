@@ -15,7 +15,7 @@ from cluster.founding import GREET, Membership
 from cluster.interfaces import CorruptEntry, Envelope, Peer
 from cluster.raft.messages import AppendEntriesReply, RequestVote
 from cluster.v1 import calls_pb2 as pb
-from node.storage import keys
+from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer, agreed, check_exactly_once, with_topic

@@ -10,8 +10,8 @@ import pytest
 from cluster.group import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import NotLeader
 from node.partition.commands import Append, Appended
-from node.replica import codec
-from node.replica.local import LocalReplica
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import first_group, stored

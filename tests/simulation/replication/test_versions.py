@@ -11,11 +11,11 @@ import pytest
 
 from cluster import features
 from cluster.api import ProposalOutcomeUnknown, UnknownMachineVersion
-from node.metadata.partition_router import PartitionRouter
+from node.base.rpc.errors import RequestRefused
 from node.partition.commands import NewerMachineVersion, SetMachineVersion
-from node.replica import codec
-from node.replica.local import LocalReplica
-from node.rpc.errors import RequestRefused
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin_harness import ask, create, refused

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.cli.cluster import problems_of
+from node.cli.nodes.cluster import problems_of
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import connections_pb2

@@ -6,7 +6,7 @@ MISSING. The user never sends HIDDEN, so no response may contain it.
 
 from random import Random
 
-from node.metadata.topics.names import escape
+from node.store.metadata.topics.names import escape
 
 EXISTING, MISSING, HIDDEN = "alpha", "omega", "sigma"
 

@@ -7,7 +7,7 @@ import traceback
 from dataclasses import replace
 from pathlib import Path
 
-from node.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode, SecurityOptions
 from tests.node_exceptions import logged_exceptions
 from tests.simulation.api.secured import ROOT_TOKEN
 from tests.simulation.loop import run_simulation

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from node.api.auth import server_named
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.permissions import AuthMethod, Principal
 from node.api.names import escape
 from node.api.records import encode_batch
-from node.auth import server_named
-from node.auth.options import AuthMode, SecurityOptions
-from node.auth.permissions import AuthMethod, Principal
+from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.amqp import methods as m
-from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging

@@ -5,11 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from node.api import admission, destinations, reply_topics
+from node.api.access import admission, reply_topics
+from node.api.access.rules import denied
+from node.api.auth.authorizer import Authorizer
 from node.api.context import RequestContext
-from node.api.rules import denied
-from node.auth.authorizer import Authorizer
-from node.consume.queue import coverage
+from node.api.destinations import calls as destinations
+from node.delivery.queue import coverage
 from node.protocols.redis.table import COMMANDS
 from tests.simulation.rights.protocols import PROTOCOLS, redis
 from tests.simulation.rights.run import run_seed

@@ -5,13 +5,13 @@ import base64
 import re
 from contextlib import suppress
 
-from node.api.groups import CommittedOffset, MemberClaim
 from node.api.records import encode_batch
-from node.metadata.topics.names import escape
+from node.api.topics.groups import CommittedOffset, MemberClaim
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.amqp import methods as m
 from node.protocols.http.adapter import HttpAdapter
-from node.rpc.errors import RequestRefused
-from node.rpc.produce_request import ReceivedProduce
+from node.store.metadata.topics.names import escape
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging

@@ -1,7 +1,7 @@
 """Calls the routing API of one node of a simulated cluster."""
 
-from node.metadata.routing.model import StoredBinding
-from node.routing.hashing import HashMatcher
+from node.messaging.routing.hashing import HashMatcher
+from node.store.metadata.routing.model import StoredBinding
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Record

@@ -5,8 +5,8 @@ from itertools import permutations
 
 import pytest
 
-from node.routing.barrier import LEASE_S
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
+from node.messaging.routing.barrier import LEASE_S
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.routing.exchanges import RoutingCaller
 

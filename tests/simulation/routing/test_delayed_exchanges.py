@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from cluster import features
+from node.messaging.queues.transient.budget import TransientBudget
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties, split_properties
 from node.protocols.amqp.tables import decode_table, encode_fields
-from node.queues.transient.budget import TransientBudget
 from quorumq.v1.records_pb2 import Header
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate

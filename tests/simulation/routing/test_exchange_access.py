@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from node.api.exchange_publishing import RoutedMessage
-from node.api.queues import QueueSpec
+from node.api.exchanges.publishing import RoutedMessage
+from node.api.queues.calls import QueueSpec
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.api.adapters import api_of

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
+from node.messaging.routing import topology
 from node.protocols.amqp import methods as m
-from node.routing import topology
-from node.rpc.errors import RequestRefused
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.routing.exchanges import RoutingCaller

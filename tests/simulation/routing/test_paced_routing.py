@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from node.consume.queue.scheduling import budget
-from node.produce import fan_out_window
+from node.delivery.queue.scheduling import budget
+from node.log.produce import fan_out_window
+from node.messaging.routing import matching, topology
+from node.messaging.routing.router import ExchangeRouter
 from node.protocols.amqp import methods as m
-from node.routing import matching, topology
-from node.routing.router import ExchangeRouter
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.cli.exchange_publish import LinePublisher
-from node.queues import refused_copies
+from node.cli.messages.exchange_publish import LinePublisher
+from node.messaging.queues import refused_copies
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing

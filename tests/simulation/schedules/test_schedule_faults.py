@@ -5,11 +5,11 @@ from unittest.mock import patch
 
 import pytest
 
-from node.metadata.objects.model import SCHEDULE_KIND
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.schedules.service import ScheduleService
 from node.partition.coordinator import rows
-from node.rpc.call import Deadline
-from node.rpc.errors import RequestRefused
-from node.schedules.service import ScheduleService
+from node.store.metadata.objects.model import SCHEDULE_KIND
 from tests.simulation.coordinator.harness import machines
 from tests.simulation.schedules.harness import (
     finished,

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 
 from cluster import features
-from node.metadata.objects.model import SCHEDULE_KIND
-from node.schedules import service, timer
-from node.schedules.occurrences import RECORD_BYTES_MAX
+from node.messaging.schedules import service, timer
+from node.messaging.schedules.occurrences import RECORD_BYTES_MAX
+from node.store.metadata.objects.model import SCHEDULE_KIND
 from quorumq import errors
 from quorumq.v1 import errors_pb2
 from quorumq.v1 import schedules_pb2 as pb

@@ -10,7 +10,7 @@ from tests.simulation.sqs.harness import bodies, redrive, simulated
 @simulated
 async def test_receives_in_flight_are_not_limited_like_consumers(sqs):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("node.partition.queue.SESSIONS_MAX", 3)
+        patch.setattr("node.partition.queues.queue.SESSIONS_MAX", 3)
         await sqs.create("jobs")
         await sqs.batch("SendMessage", "jobs", [{"MessageBody": str(n)} for n in range(10)])
         for number in range(10):

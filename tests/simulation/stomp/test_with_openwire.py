@@ -1,6 +1,6 @@
 """Checks that messages pass between STOMP and OpenWire clients."""
 
-from node.filters.java_values import JavaInt
+from node.base.filters.java_values import JavaInt
 from node.protocols.activemq.openwire import commands as c
 from tests.simulation.loop import run_simulation
 from tests.simulation.openwire.client import properties_of, text_of

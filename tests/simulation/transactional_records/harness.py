@@ -11,11 +11,11 @@ from typing import Any
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.host_options import HostOptions
-from node.broker import BrokerOptions
-from node.metadata.partition_router import propose
+from node.base.rpc.call import Deadline
 from node.partition.commands import EndTransaction, TransactionRef
 from node.partition.machine import PartitionMachine
-from node.rpc.call import Deadline
+from node.server.broker import BrokerOptions
+from node.store.metadata.partition_router import propose
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.admin_harness import create
 from tests.simulation.cluster import SimCluster

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq import QuorumqError, methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from node.read.fetch import FetchedPartition, FetchService
-from node.replica import codec
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
+from node.log.read.fetch import FetchedPartition, FetchService
+from node.store.replica import codec
 from node.v1 import wire_pb2 as wire
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin

@@ -3,8 +3,8 @@
 import asyncio
 from math import inf
 
-from node.consume.push.source import Disposition
-from node.queues.transient.budget import TransientBudget
+from node.delivery.push.source import Disposition
+from node.messaging.queues.transient.budget import TransientBudget
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of

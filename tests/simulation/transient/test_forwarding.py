@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from node.consume.push.source import Disposition
-from node.queues.transient.forwarding import LINK_BYTES_MAX, ForwardingReceiver
-from node.records.deaths import deaths_of
+from node.base.records.deaths import deaths_of
+from node.delivery.push.source import Disposition
+from node.messaging.queues.transient.forwarding import LINK_BYTES_MAX, ForwardingReceiver
 from node.v1.transient_pb2 import TransientForwardRequest
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.api.adapters import api_of, simulated
@@ -18,7 +18,7 @@ from tests.simulation.transient.harness import (
     send,
     service_of,
 )
-from tests.unit.transient.test_memory_queue import RecordingHost
+from tests.unit.messaging.queues.test_memory_queue import RecordingHost
 
 
 def followers(cluster):

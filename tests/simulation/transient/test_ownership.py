@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 from cluster import features
-from node.api.named_queues import QueueLocked
-from node.api.queues import QueueSpec
-from node.metadata.objects.commands import PutObject
-from node.queues.transient import service
-from node.rpc.errors import RequestRefused
+from node.api.queues.calls import QueueSpec
+from node.api.queues.named_queues import QueueLocked
+from node.base.rpc.errors import RequestRefused
+from node.messaging.queues.transient import service
+from node.store.metadata.objects.commands import PutObject
 from node.v1.transient_pb2 import TransientQueueDefinition
 from quorumq.v1.queues_pb2 import DeleteQueueRequest, PurgeQueueRequest
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 
 from cluster import features
+from node.messaging.queues.transient import forwarding, prepared
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
-from node.queues.transient import forwarding, prepared
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.api.adapters import simulated
 from tests.simulation.coordinator.harness import ABORT, COMMIT, Client, aborted, records

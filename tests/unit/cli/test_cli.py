@@ -9,8 +9,9 @@ import sys
 
 import pytest
 
-from node.cli import failures, root
-from node.cli.session import failed
+from node.cli import root
+from node.cli.framework import failures
+from node.cli.framework.session import failed
 from quorumq.errors import (
     AlreadyExists,
     OutcomeUnknown,
@@ -210,7 +211,8 @@ def test_output_that_cannot_be_written_is_one_line(output: str, code: int, said:
 
 
 def test_characters_that_the_locale_lacks_are_escaped() -> None:
-    program = "from node.cli.standard_streams import *; prepare(); print('\\xfc\\U0001f600\\udcff')"
+    program = "from node.cli.framework.standard_streams import *; prepare(); "
+    program += "print('\\xfc\\U0001f600\\udcff')"
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
     printed = subprocess.check_output([sys.executable, "-c", program], env=environment)
     assert printed == rb"\u00fc\ud83d\ude00" + b"\xff\n"

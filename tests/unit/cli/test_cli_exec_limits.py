@@ -7,8 +7,8 @@ from typing import Literal
 
 import pytest
 
-from node.cli.consume import Commands, Ending
-from node.cli.failures import CommandFailed
+from node.cli.framework.failures import CommandFailed
+from node.cli.messages.consume import Commands, Ending
 from quorumq.testing import MemoryBroker
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.cli.consume import Commands, Ending
+from node.cli.messages.consume import Commands, Ending
 from quorumq.testing import MemoryBroker
 
 

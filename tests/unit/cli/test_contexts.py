@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from node.cli import context_file, failures, root
-from node.cli.global_options import GlobalOptions
-from node.cli.target import resolve
+from node.cli import root
+from node.cli.framework import context_file, failures
+from node.cli.framework.global_options import GlobalOptions
+from node.cli.framework.target import resolve
 from quorumq.security_options import ConnectOptions
 
 Capture = pytest.CaptureFixture[str]

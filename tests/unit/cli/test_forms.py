@@ -10,11 +10,9 @@ from pathlib import Path
 import click
 import pytest
 
-from node.cli import failures
-from node.cli.cluster import problems_of
-from node.cli.lag import summed
-from node.cli.lines import LINE_BYTES_MAX, lines
-from node.cli.output import (
+from node.cli.activity.lag import summed
+from node.cli.framework import failures
+from node.cli.framework.output import (
     Output,
     as_dict,
     enum_name,
@@ -24,9 +22,11 @@ from node.cli.output import (
     shown_time,
     table,
 )
-from node.cli.produce_input import ProduceSettings
-from node.cli.read import Printer, parse_start
-from node.cli.topics import partition_dicts, partition_row
+from node.cli.messages.lines import LINE_BYTES_MAX, lines
+from node.cli.messages.produce_input import ProduceSettings
+from node.cli.messages.read import Printer, parse_start
+from node.cli.nodes.cluster import problems_of
+from node.cli.resources.topics import partition_dicts, partition_row
 from quorumq import Header, Record, Time
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2, records_pb2

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.cli.given_names import acl_pattern, subscription_candidates, topic_candidates
-from node.cli.output import Output, shown_field
-from node.config_values import parse_duration_ms
-from node.metadata.topics.names import escape
-from node.rpc.errors import RequestRefused
-from node.rpc.readable_names import readable
+from node.base.config_values import parse_duration_ms
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.readable_names import readable
+from node.cli.framework.given_names import acl_pattern, subscription_candidates, topic_candidates
+from node.cli.framework.output import Output, shown_field
+from node.store.metadata.topics.names import escape
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """A table with thousands of rows is printed without rich, in the same layout."""
 
-from node.cli.output import table
+from node.cli.framework.output import table
 
 
 def test_a_long_table_looks_like_a_short_one(capsys):

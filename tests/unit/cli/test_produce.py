@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from node.cli import failures
-from node.cli.produce import produce_lines
-from node.cli.produce_input import ProduceSettings
+from node.cli.framework import failures
+from node.cli.messages.produce import produce_lines
+from node.cli.messages.produce_input import ProduceSettings
 from tests.client_harness.backends import Harness, in_process
 
 

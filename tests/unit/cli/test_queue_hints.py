@@ -3,10 +3,11 @@
 import pytest
 from click.testing import CliRunner
 
-from node.cli import failures, queues
-from node.cli.session import failed
-from node.queues.handle import deletion_refusal
-from node.queues.transient.owner import QueueLocked
+from node.cli.framework import failures
+from node.cli.framework.session import failed
+from node.cli.resources import queues
+from node.messaging.queues.handle import deletion_refusal
+from node.messaging.queues.transient.owner import QueueLocked
 from quorumq.errors import from_message
 from quorumq.v1 import queues_pb2 as pb
 

@@ -7,12 +7,12 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from node.cli import imports
-from node.cli.failures import USAGE, CommandFailed
-from node.rabbitmq_import.access import patterns_of
-from node.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
-from node.rabbitmq_import.plan import ImportPlan
-from node.rabbitmq_import.report import ImportReport
+from node.cli.framework.failures import USAGE, CommandFailed
+from node.cli.resources import imports
+from node.protocols.rabbitmq_import.access import patterns_of
+from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
+from node.protocols.rabbitmq_import.plan import ImportPlan
+from node.protocols.rabbitmq_import.report import ImportReport
 from quorumq.v1 import queues_pb2 as pb
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import quorumq
-from node.rpc.call import Handler
+from node.base.rpc.call import Handler
 from quorumq import errors, methods
 from quorumq.channel import Method
 from quorumq.v1 import admin_pb2 as pb

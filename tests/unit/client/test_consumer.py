@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 import quorumq
-from node.rpc.call import Handler
-from node.rpc.errors import RequestRefused, status_of
+from node.base.rpc.call import Handler
+from node.base.rpc.errors import RequestRefused, status_of
 from quorumq import errors, methods
 from quorumq.testing.in_process import InProcessCall, InProcessNetwork
 from quorumq.v1 import admin_pb2, errors_pb2, records_pb2

@@ -12,7 +12,7 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.records.ingest import BatchLimits, BatchRefused, ingest
+from node.base.records.ingest import BatchLimits, BatchRefused, ingest
 from quorumq import wire
 from quorumq.checking import checked_record
 from quorumq.errors import Corrupt

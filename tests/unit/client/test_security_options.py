@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from grpc import StatusCode
 
-from node.tls.authority import CertificateAuthority
+from node.base.tls.authority import CertificateAuthority
 from quorumq.channel import CallFailed
 from quorumq.channel_security import ChannelSecurity
 from quorumq.client import security_for

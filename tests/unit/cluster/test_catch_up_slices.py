@@ -18,9 +18,9 @@ from cluster.raft.state import RaftOptions
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
 from node.partition.commands import Append
-from node.storage.raft_log import RaftLog
-from node.storage.tail_cache import TailBudget
-from tests.unit.replica.test_partition_store import GROUP, Node
+from node.store.storage.raft_log import RaftLog
+from node.store.storage.tail_cache import TailBudget
+from tests.unit.store.replica.test_partition_store import GROUP, Node
 
 ENTRIES = 20_000
 

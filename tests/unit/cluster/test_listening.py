@@ -8,10 +8,10 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from node.config import NodeConfig
+from node.base.config import NodeConfig
 from node.local_node import free_ports
-from node.observability.exposition import MetricsServer
-from node.server import Node
+from node.server.node import Node
+from node.server.observability.exposition import MetricsServer
 
 EVERYWHERE = ["0.0.0.0", "[::]", "*", ""]
 

@@ -16,8 +16,8 @@ from cluster.identity import Identity
 from cluster.multiplexer import WINDOW_BYTES, Multiplexer, SharedStream
 from cluster.peer_server import PeerServer
 from cluster.transport import TcpTransport
-from node.rpc.call import Handler
-from node.rpc.peer_channel import STREAMS_MAX, PeerChannel, PeerServices
+from node.base.rpc.call import Handler
+from node.base.rpc.peer_channel import STREAMS_MAX, PeerChannel, PeerServices
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.v1 import messaging_pb2 as pb

@@ -15,8 +15,8 @@ from cluster.controller import model as m
 from cluster.controller.leader_balance import led_groups
 from cluster.controller.placement import leader_moves
 from cluster.controller.plan import MOVES_MAX, ClusterView, plan
-from node.metadata.catalog import TopicCatalog
-from node.metadata.topics import commands as t
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics import commands as t
 from tests.unit.plan_harness import Harness
 
 

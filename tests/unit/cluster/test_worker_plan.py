@@ -16,7 +16,7 @@ from cluster.controller.partition_driver import Step, StepKind, next_step
 from cluster.machine_median import OWN, machine_median
 from cluster.raft.configuration import Configuration
 from cluster.worker_address import WORKER_ID_STEP as STEP
-from node.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog import TopicCatalog
 from tests.simulation.machines import voter_violation
 from tests.tiers import tiered
 from tests.unit.plan_harness import Harness

@@ -6,7 +6,10 @@ from random import Random
 
 import pytest
 
-from node.partition import compacted as module
+from node.partition.cleanup import compacted as module
+from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
+from node.partition.cleanup.compaction_progress import MARKS_MAX, CompactionProgress
+from node.partition.cleanup.holes import Hole
 from node.partition.commands import (
     Append,
     CommandRefused,
@@ -21,13 +24,10 @@ from node.partition.commands import (
     Stamp,
     Trim,
 )
-from node.partition.compacted import CHUNK_OFFSETS, CompactedOffsets
-from node.partition.compaction_progress import MARKS_MAX, CompactionProgress
-from node.partition.holes import Hole
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
-from node.partition.queue_turn import GiveUp, QueueTurn, SessionOpening
-from node.replica import codec
+from node.partition.queues.turn import GiveUp, QueueTurn, SessionOpening
+from node.store.replica import codec
 
 NOW = Stamp(1, 1)
 FULL = run_bits(0, CHUNK_OFFSETS)

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
+from node.base.rpc.errors import reason_of
 from node.partition.coordinator import rows
 from node.partition.coordinator.table import CoordinatorTable
-from node.rpc.errors import reason_of
 from node.v1 import transactions_pb2 as own
 
 KEY = "default/app"

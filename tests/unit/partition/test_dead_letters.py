@@ -11,7 +11,7 @@ from node.partition.commands import (
     Stamp,
 )
 from node.partition.machine import PartitionMachine
-from node.replica import codec
+from node.store.replica import codec
 from tests.unit.partition.test_properties import Checkpoint
 
 STAMP = Stamp(1, 1)

@@ -3,7 +3,7 @@
 import pytest
 
 from node.partition.commands import PurgeQueue
-from node.partition.queue_turn import Eviction, RecordGroup, Sorting
+from node.partition.queues.turn import Eviction, RecordGroup, Sorting
 from tests.unit.partition.test_imports import whole_state
 from tests.unit.partition.test_lease_options import partition_at
 from tests.unit.partition.test_properties import Checkpoint

@@ -9,11 +9,11 @@ from random import Random
 import pytest
 
 from cluster import features
-from node.entries.batch import Added, added_of
+from node.log.redis_streams.batch import Added, added_of
+from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import EndTransaction, SetMachineVersion, TransactionRef, Trim
-from node.partition.compacted import CHUNK_OFFSETS
-from node.partition.entries.aborts import entries_added
-from node.partition.entries.ids import Addition, IdMode, pack_id
+from node.partition.redis_streams.aborts import entries_added
+from node.partition.redis_streams.ids import Addition, IdMode, pack_id
 from node.v1 import entries_pb2 as pb
 from tests.unit.partition.test_transactional_records import NOW, A, Partition, batch
 

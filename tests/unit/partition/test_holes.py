@@ -6,6 +6,10 @@ from random import Random
 
 import pytest
 
+from node.partition.cleanup.consumed import ConsumedBatches
+from node.partition.cleanup.due_trims import DueTrims
+from node.partition.cleanup.holes import HOLES_MAX, Hole, Holes
+from node.partition.cleanup.retention import BatchPlace
 from node.partition.commands import (
     Append,
     CommitPositions,
@@ -16,18 +20,14 @@ from node.partition.commands import (
     Stamp,
     Trim,
 )
-from node.partition.consumed import ConsumedBatches
-from node.partition.due_trims import DueTrims
-from node.partition.holes import HOLES_MAX, Hole, Holes
 from node.partition.machine import PartitionMachine
-from node.partition.queue_turn import (
+from node.partition.queues.turn import (
     GiveUp,
     QueueTurn,
     RecordGroup,
     SessionOpening,
     Sorting,
 )
-from node.partition.retention import BatchPlace
 from tests.tiers import tiered
 
 NOW = Stamp(1, 1)

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from cluster import features
+from node.partition.cleanup.holes import Hole
 from node.partition.commands import (
     UNSTAMPED,
     Append,
@@ -17,10 +18,9 @@ from node.partition.commands import (
     Stamp,
     Trim,
 )
-from node.partition.holes import Hole
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
-from node.replica import codec
+from node.store.replica import codec
 
 
 def apply(machine, command):

@@ -15,7 +15,7 @@ from node.partition.commands import (
 )
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
-from node.partition.queue_turn import EXPIRE_NOW
+from node.partition.queues.turn import EXPIRE_NOW
 from tests.unit.partition.test_imports import apply, whole_state
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal

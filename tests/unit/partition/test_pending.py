@@ -20,11 +20,11 @@ from node.partition.commands import (
     TransactionRef,
     Trim,
 )
-from node.partition.entries.removal import delete_entries
 from node.partition.offset_bits import offsets_of
-from node.partition.pending import chunk, consumers, reads
-from node.partition.pending.group import PENDING_LEASE_ID
-from node.partition.queue_turn import QueueAcks
+from node.partition.queues.turn import QueueAcks
+from node.partition.redis_groups import chunk, consumers, reads
+from node.partition.redis_groups.group import PENDING_LEASE_ID
+from node.partition.redis_streams.removal import delete_entries
 from node.v1.pending_pb2 import EntryColumns, GroupChange, GroupStep, PendingId, StepResult
 from tests.unit.partition.test_imports import whole_state
 from tests.unit.partition.test_properties import Checkpoint

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from node.partition.commands import Append, Appended, Command, CommandRefused, RecordsAppended
 from node.partition.machine import Outcome, PartitionMachine
-from node.replica import codec
+from node.store.replica import codec
 from tests.unit.partition_model import COMMANDS, PartitionModel
 
 HISTORIES = st.lists(COMMANDS, max_size=60)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from node.partition.cleanup.holes import Hole
 from node.partition.commands import (
     DEAD_LETTERS_MAX,
     Append,
@@ -27,12 +28,11 @@ from node.partition.commands import (
     Trim,
     Trimmed,
 )
-from node.partition.holes import Hole
 from node.partition.machine import PartitionMachine
-from node.partition.old_versions import DEAD_LETTER_RETRY_MS
-from node.partition.queue import Queue
-from node.partition.queue_rows import FailedAttempt
-from node.partition.queue_turn import (
+from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import FailedAttempt
+from node.partition.queues.turn import (
     EXPIRE_NOW,
     GiveUp,
     GrantsAhead,
@@ -43,7 +43,7 @@ from node.partition.queue_turn import (
     SettlementOutcome,
     Sorting,
 )
-from node.replica import codec
+from node.store.replica import codec
 from tests.tiers import tiered
 from tests.unit.partition.test_properties import Checkpoint, whole_state
 from tests.unit.queue_model import QueueModel, seen

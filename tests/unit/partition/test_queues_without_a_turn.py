@@ -31,7 +31,7 @@ def restored(p: Partition) -> PartitionMachine:
 def test_the_session_limit_is_that_of_the_current_machine_version(
     monkeypatch: pytest.MonkeyPatch, event: str, version: int
 ) -> None:
-    monkeypatch.setattr("node.partition.queue.SESSIONS_MAX", 2)
+    monkeypatch.setattr("node.partition.queues.queue.SESSIONS_MAX", 2)
     if event == "restore":
         machine = restored(with_two_sessions(version))
     elif event == "import":

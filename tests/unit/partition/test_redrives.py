@@ -16,8 +16,8 @@ from node.partition.commands import (
     Trim,
 )
 from node.partition.machine import PartitionMachine
-from node.partition.redrives import DepartingLetters
-from node.replica import codec
+from node.partition.queues.redrives import DepartingLetters
+from node.store.replica import codec
 from tests.unit.partition.test_properties import Checkpoint
 
 STAMP = Stamp(1, 1)

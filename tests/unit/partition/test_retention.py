@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.partition.retention import BatchPlace, first_offset_by_bytes, first_offset_by_time
+from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes, first_offset_by_time
 
 SIZES = st.lists(
     st.tuples(st.integers(1, 5), st.integers(0, 100), st.integers(0, 3)), max_size=40

@@ -5,7 +5,7 @@ from random import Random
 from node.partition.commands import Append, Appended, DeadLetterOrigin, Stamp
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of
-from node.replica import codec
+from node.store.replica import codec
 from tests.unit.partition.test_properties import Checkpoint
 
 

@@ -10,7 +10,7 @@ from node.partition.commands import (
     Stamp,
 )
 from node.partition.machine import PartitionMachine
-from node.replica import codec
+from node.store.replica import codec
 
 
 class SelfFencedLog:

@@ -24,8 +24,8 @@ from node.partition.commands import (
     TransactionRef,
     Trim,
 )
-from node.partition.prepared_acks import TRANSACTION_ABORTED
-from node.partition.queue_turn import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
+from node.partition.queues.prepared_acks import TRANSACTION_ABORTED
+from node.partition.queues.turn import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
 from tests.tiers import tiered
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal

@@ -9,7 +9,11 @@ from random import Random
 
 import pytest
 
-from node.partition import compacted, transactions
+from node.partition import transactions
+from node.partition.cleanup import compacted
+from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
+from node.partition.cleanup.holes import Hole
+from node.partition.cleanup.retention import BatchPlace, first_offset_by_time
 from node.partition.commands import (
     Append,
     Appended,
@@ -34,13 +38,10 @@ from node.partition.commands import (
     TransactionRef,
     Trim,
 )
-from node.partition.compacted import CHUNK_OFFSETS, CompactedOffsets
-from node.partition.holes import Hole
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
-from node.partition.queue_turn import GiveUp, QueueAcks, QueueTurn, SessionOpening
-from node.partition.retention import BatchPlace, first_offset_by_time
-from node.replica import codec
+from node.partition.queues.turn import GiveUp, QueueAcks, QueueTurn, SessionOpening
+from node.store.replica import codec
 
 NOW = Stamp(1_000, 1_000)
 A, B = TransactionRef(1, 1, 900, "a"), TransactionRef(2, 1, 900)

@@ -2,8 +2,9 @@
 
 import pytest
 
-from node import config
-from node.cli.dev_directory import (
+from node.base import config
+from node.base.tls.exposure import exposure_warnings
+from node.cli.nodes.dev_directory import (
     DEFAULT_PORT,
     NODES_MAX,
     OPTIONAL_PORT_OFFSETS,
@@ -11,7 +12,6 @@ from node.cli.dev_directory import (
     resolve_layout,
     save_layout,
 )
-from node.tls.exposure import exposure_warnings
 
 
 def load(file=None, **settings):

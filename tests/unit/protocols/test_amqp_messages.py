@@ -5,13 +5,13 @@ from datetime import UTC, datetime
 import pika
 import pytest
 
+from node.base.records.batches import batch_of
+from node.base.records.deaths import add_death
+from node.base.records.ingest import BatchLimits, ingest
 from node.protocols.amqp.envelopes import open_envelope
 from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.messages import outgoing
 from node.protocols.amqp.options import FRAME_BYTES_MAX
-from node.records.batches import batch_of
-from node.records.deaths import add_death
-from node.records.ingest import BatchLimits, ingest
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DEATH_REASON_REJECTED, Death
 

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from node.api.auth.quotas import Traffic
+from node.api.auth.shares import UserShares
 from node.api.turns import InputTurns
-from node.auth.quotas import Traffic
-from node.auth.shares import UserShares
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection import request_pools
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.transit_bytes import TransitBytes
 from node.protocols.http.transfers import BodyTransfer, TransferBudget
-from node.rpc.errors import RequestRefused
 
 
 @dataclass(eq=False)

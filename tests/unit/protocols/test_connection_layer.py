@@ -12,13 +12,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.api.ticket import Ticket
-from node.auth.credentials import BearerToken, Password
-from node.auth.options import AuthMode
-from node.auth.tokens import new_token
-from node.config import NodeConfig
+from node.api.access.ticket import Ticket
+from node.api.auth.credentials import BearerToken, Password
+from node.api.auth.options import AuthMode
+from node.api.auth.tokens import new_token
+from node.base.config import NodeConfig
+from node.base.counters import NodeCounters
 from node.local_node import free_ports
-from node.observability.counters import NodeCounters
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.login import credentials_of

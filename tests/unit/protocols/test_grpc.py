@@ -11,10 +11,10 @@ import grpc
 import pytest
 
 from node.api.turns import InputTurns
-from node.observability.counters import NodeCounters
+from node.base.counters import NodeCounters
+from node.base.rpc.call import Handler
+from node.base.rpc.errors import RequestRefused
 from node.protocols.grpc.adapter import GrpcAdapter
-from node.rpc.call import Handler
-from node.rpc.errors import RequestRefused
 from quorumq.channel import Kind, Method
 
 

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.auth import logins
-from node.auth.permissions import AuthMethod, Principal
+from node.api.auth import logins
+from node.api.auth.permissions import AuthMethod, Principal
+from node.base.rpc.errors import RequestRefused
 from node.local_node import free_ports
 from node.protocols.http import transfers
 from node.protocols.http.monitoring import MonitoringPort
-from node.rpc.errors import RequestRefused
 
 
 async def test_stalled_clients_give_up_their_room(monkeypatch):

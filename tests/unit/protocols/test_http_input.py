@@ -8,7 +8,9 @@ from urllib.parse import parse_qsl
 import pytest
 from google.protobuf import json_format
 
-from node import config
+from node.base import config
+from node.base.rpc.errors import KIND_OF, RequestRefused
+from node.base.tls.exposure import exposure_warnings
 from node.protocols.connection.descriptors import client_connections_max, listener_connections_max
 from node.protocols.http.browser_guard import BrowserGuard
 from node.protocols.http.errors import http_status
@@ -16,8 +18,6 @@ from node.protocols.http.json_input import DEPTH_MAX, VALUES_MAX, parse_body
 from node.protocols.http.proto_json import fill_message, to_json
 from node.protocols.http.read_query import parse_query
 from node.protocols.http.record_format import parse_record
-from node.rpc.errors import KIND_OF, RequestRefused
-from node.tls.exposure import exposure_warnings
 from quorumq.v1 import admin_pb2
 
 

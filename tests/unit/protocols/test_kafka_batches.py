@@ -8,14 +8,14 @@ import pytest
 from kafka.record.memory_records import MemoryRecords
 
 from node.api.records import encode_batch
-from node.protocols.kafka import batch_decoder
-from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
-from node.protocols.kafka.batch_encoder import STEP_ITEMS, encode_steps, gap_marker
-from node.protocols.kafka.batch_format import parse_header
-from node.protocols.kafka.decompression import decompress
+from node.base.records.compression import decompressed
+from node.base.records.ingest import ingest
+from node.protocols.kafka.batches import batch_decoder
+from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder
+from node.protocols.kafka.batches.batch_encoder import STEP_ITEMS, encode_steps, gap_marker
+from node.protocols.kafka.batches.batch_format import parse_header
+from node.protocols.kafka.batches.decompression import decompress
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.records.compression import decompressed
-from node.records.ingest import ingest
 from node.v1.wire_pb2 import Delivery
 from quorumq.v1 import records_pb2 as pb
 from tests.fuzz.kafka import (

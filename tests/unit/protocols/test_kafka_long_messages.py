@@ -6,11 +6,11 @@ from kafka.protocol.consumer import FetchRequest
 from kafka.protocol.metadata import MetadataResponse
 from kafka.protocol.producer import ProduceRequest, ProduceResponse
 
+from node.base.records.steps import completed
 from node.protocols.kafka.codec import long_body, parse_request
 from node.protocols.kafka.long_messages import ResponseEncoder, count_elements
 from node.protocols.kafka.request_check import STEP_ELEMENTS, MalformedRequest
 from node.protocols.kafka.routes import KafkaRoute
-from node.records.steps import completed
 
 
 def filled(kind, version, lengths):

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.http.rabbitmq.patterns import PatternMatcher
-from node.rpc.errors import RequestRefused
 
 
 async def test_a_repeated_pattern_is_evaluated_again_only_for_new_names(monkeypatch):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.filters.java_values import JavaShort
+from node.base.filters.java_values import JavaShort
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.message import Message, Nested
 from node.protocols.activemq.openwire import commands as c

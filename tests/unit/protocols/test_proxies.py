@@ -8,8 +8,8 @@ from ipaddress import ip_address
 
 import pytest
 
-from node import config
-from node.auth.credentials import Origin
+from node.api.auth.credentials import Origin
+from node.base import config
 from node.local_node import free_ports
 from node.protocols.connection import proxy_stream
 from node.protocols.connection.listener import Listener, Port

@@ -8,6 +8,8 @@ from random import Random
 import pytest
 
 from node.api.work import completed
+from node.base.records.batches import batch_of
+from node.base.records.ingest import BatchLimits, ingest
 from node.protocols.redis import entry_fields
 from node.protocols.redis.entry_fields import (
     converted_fields,
@@ -16,8 +18,6 @@ from node.protocols.redis.entry_fields import (
     record_of,
     records_of,
 )
-from node.records.batches import batch_of
-from node.records.ingest import BatchLimits, ingest
 from quorumq.v1 import records_pb2 as pb
 
 WORDS = [b"value", b"key", b"a", b"", b'"', b"\\", b"\n", b"\xff", b"\xc3", b"\xa4", b"%b"]

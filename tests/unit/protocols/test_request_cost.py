@@ -4,11 +4,11 @@ import json
 
 import pytest
 
+from node.base.records.deaths import parse_deaths
+from node.base.records.steps import completed
+from node.base.rpc.errors import RequestRefused
 from node.protocols.grpc.request_size import check_request
 from node.protocols.http import json_output
-from node.records.deaths import parse_deaths
-from node.records.steps import completed
-from node.rpc.errors import RequestRefused
 from quorumq import methods
 from quorumq.v1.queues_pb2 import Death, DeathHistory
 from quorumq.v1.records_pb2 import Record

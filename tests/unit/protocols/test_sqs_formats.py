@@ -9,6 +9,8 @@ import pytest
 from botocore.parsers import create_parser
 from botocore.serialize import create_serializer
 
+from node.base.records.steps import completed
+from node.base.rpc.errors import KIND_OF, RequestRefused
 from node.protocols.sqs.errors import KINDS, SqsError
 from node.protocols.sqs.exchange import (
     REQUEST_BYTES_MAX,
@@ -17,8 +19,6 @@ from node.protocols.sqs.exchange import (
     result_response,
 )
 from node.protocols.sqs.protocol import OPERATIONS, parse_request
-from node.records.steps import completed
-from node.rpc.errors import KIND_OF, RequestRefused
 
 MODEL = botocore.session.Session().get_service_model("sqs")
 

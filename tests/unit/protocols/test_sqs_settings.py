@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from node import config
-from node.listeners import OptionalListeners
+from node.base import config
+from node.base.tls.exposure import exposure_warnings, host_warnings
 from node.protocols.connection.descriptors import client_connections_max
-from node.tls.exposure import exposure_warnings, host_warnings
+from node.server.listeners import OptionalListeners
 
 
 def load(file=None, **settings):
@@ -70,8 +70,10 @@ def test_all_listeners_share_the_clients_descriptors(open_files):
 def test_a_running_node_has_not_imported_a_disabled_protocol(tmp_path):
     code = """if True:
         import asyncio, sys
-        import node.cli.dev, node.cli.root
-        from node import config, local_node, server
+        import node.cli.nodes.dev, node.cli.root
+        from node.base import config
+        from node import local_node
+        from node.server import node as server
 
         async def main():
             client, peer = (f"127.0.0.1:{port}" for port in local_node.free_ports(2))

@@ -10,10 +10,10 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from multidict import CIMultiDict
 
-from node.auth import access_keys
-from node.auth.credentials import BearerToken
-from node.metadata.security.model import StoredToken
+from node.api.auth import access_keys
+from node.api.auth.credentials import BearerToken
 from node.protocols.sqs.signature import HttpParts, SignatureRefused, credentials_of
+from node.store.metadata.security.model import StoredToken
 
 KEY_ID, SECRET = access_keys.new_access_key()
 KEY = StoredToken(

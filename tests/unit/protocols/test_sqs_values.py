@@ -6,12 +6,12 @@ import uuid
 
 import pytest
 
+from node.base.records.steps import completed
 from node.protocols.sqs import queue_attributes
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.identifiers import new_uuid
 from node.protocols.sqs.message_attributes import NameFilter, md5_of_attributes, parse_attributes
 from node.protocols.sqs.messages import SqsMessage, from_record, to_record
-from node.records.steps import completed
 from quorumq.v1 import records_pb2 as pb
 
 

@@ -1,5 +1,5 @@
 // Shows topics and subscriptions under the names that users gave to their queues and groups, and
-// finds them by those names. node/metadata/topics/names.py defines the stored form.
+// finds them by those names. node/store/metadata/topics/names.py defines the stored form.
 
 import { listGroups, listQueues, listSubscriptions, listTopics } from "./api.js";
 import { Store } from "./store.js";

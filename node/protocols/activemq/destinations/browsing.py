@@ -8,14 +8,14 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
-from node.api.consuming import Disposition, SourcedMessage
-from node.api.destinations import ExclusiveQueue, NamedQueue
-from node.api.topology import BYTES_LIMIT
-from node.filters.paced_selector import PacedSelector
-from node.filters.selector import Selector
+from node.api.destinations.calls import ExclusiveQueue, NamedQueue
+from node.api.queues.consuming import Disposition, SourcedMessage
+from node.api.topics.topology import BYTES_LIMIT
+from node.base.filters.paced_selector import PacedSelector
+from node.base.filters.selector import Selector
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.feeds import Feed
 from node.protocols.activemq.destinations.parts import ClientParts
-from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
 
 _PAGE_RECORDS = 200

@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import suppress
 from functools import partial
 
-from node.api.connections import ConsumerState
+from node.api.admin.connections.calls import ConsumerState
+from node.api.auth.permissions import Action
 from node.api.context import RequestContext
-from node.api.destination_directory import Subscriber, subscriber_of
-from node.api.named_queues import QueueLocked
-from node.api.transaction_buffer import TransactionBudget
-from node.auth.permissions import Action
-from node.filters.selector import Selector, SelectorError, admit_selector
+from node.api.destinations.directory import Subscriber, subscriber_of
+from node.api.queues.named_queues import QueueLocked
+from node.api.transactions.buffer import TransactionBudget
+from node.base.filters.selector import Selector, SelectorError, admit_selector
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations import committing, management
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
@@ -38,7 +39,6 @@ from node.protocols.activemq.destinations.temporaries import (
     TemporaryWatch,
 )
 from node.protocols.activemq.destinations.transactions import OpenTransactions
-from node.rpc.errors import RequestRefused
 
 __all__ = ["Client", "SendListener"]
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from contextlib import ExitStack
 
-from node.api.consuming import Disposition
+from node.api.queues.consuming import Disposition
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.feeds import Feed, Taken
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.sending import Sender
 from node.protocols.activemq.destinations.settling import Settlements
 from node.protocols.activemq.destinations.transactions import Transaction
-from node.rpc.errors import RequestRefused
 from quorumq.v1.messaging_pb2 import AckRequest
 
 _ENLISTED_AT_ONCE = 5_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from node.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused
 
 
 class Problem(Enum):

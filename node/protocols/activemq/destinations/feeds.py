@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
-from node.api.consuming import Disposition, SourcedMessage
+from node.api.queues.consuming import Disposition, SourcedMessage
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.records import generated_id, message_of
-from node.rpc.errors import RequestRefused
 from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record
 

@@ -8,8 +8,8 @@ from functools import partial
 from typing import NamedTuple
 
 from node.api.context import RequestContext
-from node.api.destination_directory import DIRECT_SUFFIX, TOPIC_SUFFIX
-from node.api.destinations import NamedQueue
+from node.api.destinations.calls import NamedQueue
+from node.api.destinations.directory import DIRECT_SUFFIX, TOPIC_SUFFIX
 from node.api.names import unescape
 from node.protocols.activemq.destinations.browsing import browse, browse_request
 from node.protocols.activemq.destinations.destination import Destination, Kind

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from node.filters.java_values import PropertyValue
+from node.base.filters.java_values import PropertyValue
 from node.protocols.activemq.destinations.destination import Destination
 
 DEFAULT_PRIORITY = 4

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from node.api.destination_directory import (
+from node.api.destinations.directory import (
     DIRECT_SUFFIX,
     DURABLE_PREFIX,
     QUEUE_SUFFIX,

@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
-from node.api.exchange_publishing import PATIENCE_S
-from node.api.named_queues import QueueOwner
+from node.api.exchanges.publishing import PATIENCE_S
+from node.api.queues.named_queues import QueueOwner
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import error_of
-from node.rpc.errors import RequestRefused
 
 T = TypeVar("T")
 

@@ -9,12 +9,12 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-from node.api.destination_directory import DURABLE_PREFIX
-from node.api.exchange_publishing import EXCHANGE_HEADER
+from node.api.destinations.directory import DURABLE_PREFIX
+from node.api.exchanges.publishing import EXCHANGE_HEADER
 from node.api.records import DEATHS_HEADER, NUMBER_MAX, WireProtocol, deaths_of
 from node.api.schedules import DUE_HEADER, ID_HEADER, NUMBER_HEADER
-from node.filters.java_values import PropertyValue
-from node.filters.jms_fields import (
+from node.base.filters.java_values import PropertyValue
+from node.base.filters.jms_fields import (
     FAILURE_CAUSE,
     JmsFields,
     failure_cause,

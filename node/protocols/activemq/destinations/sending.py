@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from node.api.exchange_publishing import ExchangePublisher, RoutedMessage
+from node.api.exchanges.publishing import ExchangePublisher, RoutedMessage
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.message import Message
@@ -16,7 +17,6 @@ from node.protocols.activemq.destinations.records import record_of, short_id
 from node.protocols.activemq.destinations.scheduling import is_scheduled, scheduled_copy
 from node.protocols.activemq.destinations.targets import Copy, SendTargets
 from node.protocols.activemq.destinations.transactions import Transaction
-from node.rpc.errors import RequestRefused
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 SendListener = Callable[[DestinationError | None], None]

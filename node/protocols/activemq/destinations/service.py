@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 
 from cluster.tasks import TaskGroup
 from node.api.context import RequestContext
-from node.api.transaction_buffer import TransactionBudget
+from node.api.transactions.buffer import TransactionBudget
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.parts import ClientParts

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Awaitable
 from functools import partial
 
-from node.api.consuming import Disposition
-from node.api.exchange_publishing import PATIENCE_S
+from node.api.exchanges.publishing import PATIENCE_S
+from node.api.queues.consuming import Disposition
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import Delivered, Feed, FeedSource, Taken
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.progress import Progress
-from node.rpc.errors import RequestRefused
 from quorumq.v1.queues_pb2 import DeathOrigin
 
 CAUSE_BYTES_MAX = 1_000

@@ -7,18 +7,19 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from node.api.consuming import SourcedMessage
+from node.api.auth.permissions import Action
 from node.api.context import RequestContext
-from node.api.destination_directory import (
+from node.api.destinations.calls import NamedQueue, Topic, dead_letters
+from node.api.destinations.directory import (
     DEAD_LETTER_QUEUE,
     DIRECT_SUFFIX,
     Subscriber,
     subscriber_of,
 )
-from node.api.destinations import NamedQueue, Topic, dead_letters
+from node.api.queues.consuming import SourcedMessage
 from node.api.work import Steps
-from node.auth.permissions import Action
-from node.filters.selector import Selector
+from node.base.filters.selector import Selector
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.browsing import (
     Browser,
     has_match,
@@ -33,7 +34,6 @@ from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.subscription import Subscription
 from node.protocols.activemq.destinations.targets import require_visible
 from node.protocols.activemq.destinations.temporaries import OwnTemporaries
-from node.rpc.errors import RequestRefused
 
 FEEDS_MAX = 1_000  # of one subscription
 _SKIPPED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND", "PERMISSION_DENIED")

@@ -8,9 +8,10 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from itertools import takewhile
 
-from node.api.connections import ConsumerState
-from node.api.consuming import Disposition
-from node.filters.jms_fields import EXPIRED_CAUSE
+from node.api.admin.connections.calls import ConsumerState
+from node.api.queues.consuming import Disposition
+from node.base.filters.jms_fields import EXPIRED_CAUSE
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.feeds import Delivered, Feed, Taken
 from node.protocols.activemq.destinations.message import Message
@@ -18,7 +19,6 @@ from node.protocols.activemq.destinations.options import Receiver, SubscribeOpti
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.settling import Settlements, fitted_cause
 from node.protocols.activemq.destinations.transactions import HeldSettlement, OpenTransactions
-from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 UNACKNOWLEDGED_MAX = 100_000

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from node.api.auth.permissions import Action, Principal
 from node.api.context import RequestContext
-from node.api.destination_directory import DIRECT_SUFFIX, subscriber_of
-from node.api.destinations import DestinationApi, SendTarget
+from node.api.destinations.calls import DestinationApi, SendTarget
+from node.api.destinations.directory import DIRECT_SUFFIX, subscriber_of
 from node.api.work import PacedWork, Steps, completed
-from node.auth.permissions import Action, Principal
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.naming import (
@@ -17,7 +18,6 @@ from node.protocols.activemq.destinations.naming import (
     members_of,
     virtual_subscriber,
 )
-from node.rpc.errors import RequestRefused
 
 COPIES_MAX = 1_000
 _CACHED_MAX = 10_000

@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from node.api.consuming import SourcedMessage
-from node.api.destinations import DestinationApi, ExclusiveQueue
-from node.api.named_queues import QueueLocked
+from node.api.destinations.calls import DestinationApi, ExclusiveQueue
+from node.api.queues.consuming import SourcedMessage
+from node.api.queues.named_queues import QueueLocked
 from node.api.work import PacedWork
-from node.filters.jms_fields import selector_lookup
-from node.filters.selector import Selector
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import Selector
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination, parse_destination
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.parts import ClientParts
-from node.rpc.errors import RequestRefused
 from quorumq.v1.records_pb2 import Record
 
 TEMPORARIES_MAX = 1_000  # of one connection

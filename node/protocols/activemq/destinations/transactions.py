@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from node.api.consuming import Disposition
-from node.api.exchange_publishing import RoutedMessage
-from node.api.transaction_buffer import (
+from node.api.exchanges.publishing import RoutedMessage
+from node.api.queues.consuming import Disposition
+from node.api.transactions.buffer import (
     OVERHEAD_BYTES,
     BufferFull,
     TransactionBudget,

@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from cluster.tasks import TaskGroup
-from node.api.connections import ConsumerState, client_text
+from node.api.admin.connections.calls import ConsumerState, client_text
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.openwire import commands as c

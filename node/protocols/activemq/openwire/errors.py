@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from enum import Enum
 
+from node.base.rpc.errors import refused_of
 from node.protocols.activemq.destinations import errors as model
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
-from node.rpc.errors import refused_of
 
 
 class MalformedFrame(Exception):

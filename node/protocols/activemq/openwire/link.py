@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
-from node.api.connections import ClientActivity
+from node.api.admin.connections.calls import ClientActivity
 from node.api.work import PacedWork
 from node.protocols.activemq.openwire.errors import JmsError
 from node.protocols.connection.intake import Intake

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from node.filters.java_values import JavaInt, PropertyValue
+from node.base.filters.java_values import JavaInt, PropertyValue
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.primitive_maps import read_map, write_map

@@ -7,7 +7,7 @@ from struct import Struct
 from typing import Any
 
 from node.api.work import Steps, completed
-from node.filters.java_values import (
+from node.base.filters.java_values import (
     JavaByte,
     JavaChar,
     JavaFloat,

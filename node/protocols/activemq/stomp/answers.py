@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from cluster.tasks import TaskGroup
+from node.base.rpc.errors import refused_of
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.stomp.frames import FatalError, StompError
-from node.rpc.errors import refused_of
 
 WAITING_MAX = 4_096
 _FATAL = (

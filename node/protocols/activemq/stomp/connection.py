@@ -13,8 +13,9 @@ from collections.abc import Awaitable, Iterator
 from enum import Enum, auto
 from functools import partial
 
-from node.api.connections import ConsumerState, client_text
+from node.api.admin.connections.calls import ConsumerState, client_text
 from node.api.work import Steps
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp import handshake
@@ -33,7 +34,6 @@ from node.protocols.connection.heartbeats import HeartbeatTimer, enable_keepaliv
 from node.protocols.connection.intake import Parser
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
-from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 logger = logging.getLogger(__name__)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from node.api.connections import ClientActivity, client_text
-from node.filters.selector import SelectorError, admit_selector
+from node.api.admin.connections.calls import ClientActivity, client_text
+from node.base.filters.selector import SelectorError, admit_selector
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import Message

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from node.auth.credentials import Credentials
+from node.api.auth.credentials import Credentials
 from node.protocols.activemq.stomp.frames import FatalError, Frame, Version, quoted
 from node.protocols.connection.login import credentials_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 
-from node.filters.java_values import JavaFloat, PropertyValue
+from node.base.filters.java_values import JavaFloat, PropertyValue
 from node.protocols.activemq.destinations.message import DEFAULT_PRIORITY, BodyType, Message
 from node.protocols.activemq.stomp.frames import Frame, StompError, quoted
 from node.protocols.activemq.stomp.names import DestinationNames

@@ -6,9 +6,9 @@ reach a loopback or intranet port through its visitor's browser.
 
 from __future__ import annotations
 
-from node.config import NodeConfig
+from node.base.config import NodeConfig
+from node.base.rpc.errors import RequestRefused
 from node.protocols.http.browser_guard import BrowserGuard
-from node.rpc.errors import RequestRefused
 
 
 class OriginPolicy:

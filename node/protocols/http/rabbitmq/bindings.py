@@ -12,6 +12,7 @@ from decimal import Decimal
 from typing import Any
 from urllib.parse import quote, quote_plus
 
+from node.base.rpc.errors import bad_request
 from node.protocols.amqp.record_headers import field_value, headers_of
 from node.protocols.amqp.tables import MalformedTable, decode_table
 from node.protocols.amqp.vhosts import vhost_of
@@ -21,7 +22,6 @@ from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, missing, no_content
 from node.protocols.http.rabbitmq.exchanges import exchange_named, named_exchange
 from node.protocols.http.rabbitmq.queues import all_queues, named_queue
-from node.rpc.errors import bad_request
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.records_pb2 import HEADER_TYPE_BYTES, Header

@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.base.rpc.errors import bad_request
+from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.http import json_input
 from node.protocols.http.errors import HttpRefused
@@ -17,8 +19,6 @@ from node.protocols.http.exchange import Exchange, JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq.patterns import PatternMatcher
 from node.protocols.http.server import HttpServer
-from node.rpc.errors import bad_request
-from node.rpc.paging import PAGE_SIZE_MAX
 
 T = TypeVar("T")
 

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE
 from node.protocols.amqp.handshake import RABBITMQ_VERSION
 from node.protocols.amqp.queue_arguments import declared_arguments, policy_definition
@@ -25,12 +26,11 @@ from node.protocols.http.rabbitmq.exchanges import all_exchanges, exchange_item
 from node.protocols.http.rabbitmq.local_client import LocalClient
 from node.protocols.http.rabbitmq.overview import versions
 from node.protocols.http.rabbitmq.queues import all_queues, policy_name
-from node.rabbitmq_import.applying import TopologyImporter
-from node.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
-from node.rabbitmq_import.plan import ImportPlan
-from node.rabbitmq_import.policies import PatternCompiler, policy_patterns
-from node.rabbitmq_import.report import ImportReport
-from node.rpc.errors import RequestRefused
+from node.protocols.rabbitmq_import.applying import TopologyImporter
+from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
+from node.protocols.rabbitmq_import.plan import ImportPlan
+from node.protocols.rabbitmq_import.policies import PatternCompiler, policy_patterns
+from node.protocols.rabbitmq_import.report import ImportReport
 from quorumq.errors import QuorumqError
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo

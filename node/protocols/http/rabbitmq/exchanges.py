@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config, exchange_declaration
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found, precondition_failed, resource
@@ -10,8 +11,7 @@ from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, no_content
-from node.rabbitmq_import.definitions import PREDECLARED
-from node.rpc.errors import RequestRefused
+from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from quorumq.v1 import routing_pb2 as pb
 
 

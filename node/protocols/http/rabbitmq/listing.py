@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
+from node.base.rpc.errors import bad_request
 from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall
-from node.rpc.errors import bad_request
 
 PAGE_SIZE, PAGE_SIZE_MAX = 100, 500
 COLUMNS_MAX = 100

@@ -7,8 +7,8 @@ from typing import cast
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
 from node.protocols.http.proto_json import snake_case
-from node.rpc.errors import RequestRefused
 from quorumq.admin import Admin
 from quorumq.channel import Method, Q, R
 from quorumq.connection import Connection

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.config import PROTOCOLS
+from node.base.config import PROTOCOLS
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing

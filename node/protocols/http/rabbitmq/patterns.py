@@ -15,7 +15,7 @@ from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from node.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.errors import RequestRefused, bad_request
 
 PATTERN_CPU_S = 1
 PATTERN_LENGTH_MAX = 4_096

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from node.api.topology import Topic
+from node.api.topics.topology import Topic
+from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.protocols.amqp.arguments import queue_config
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found
@@ -16,7 +17,6 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall, no_content, node_name
 from node.protocols.http.rabbitmq.connections import consumer_items
-from node.rpc.paging import PAGE_SIZE_MAX
 from quorumq.v1 import queues_pb2 as pb
 
 TOTALS = ("messages", "messages_ready", "messages_unacknowledged")

@@ -8,8 +8,9 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
-from node.auth.credentials import Credentials, Password
-from node.auth.options import AuthMode
+from node.api.auth.credentials import Credentials, Password
+from node.api.auth.options import AuthMode
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.errors import AmqpError, ReplyCode
 from node.protocols.amqp.sasl import GUEST
 from node.protocols.connection.login import TOKEN_USER, credentials_of
@@ -29,7 +30,6 @@ from node.protocols.http.rabbitmq import (
 from node.protocols.http.rabbitmq.call import Handler, ManagementCall, missing
 from node.protocols.http.rabbitmq.patterns import PatternMatcher
 from node.protocols.http.server import HttpServer
-from node.rpc.errors import RequestRefused
 
 _OPERATION = "RabbitmqManagement"
 _CHECKS = "health/checks/"

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
+from node.api.auth.credentials import Origin
 from node.api.records import encode_batch
-from node.auth.credentials import Origin
+from node.base.rpc.errors import RequestRefused
 from node.protocols.grpc.handlers import grpc_handlers, unlisted_client
-from node.rpc.errors import RequestRefused
 from quorumq.channel import Kind
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record, RecordBatch

@@ -5,7 +5,7 @@ import struct
 from kafka.protocol import producer as transactions
 from kafka.protocol.consumer import JoinGroupRequest, OffsetCommitRequest, SyncGroupRequest
 
-from node.protocols.kafka.batch_format import KafkaBatchHeader, framed
+from node.protocols.kafka.batches.batch_format import KafkaBatchHeader, framed
 from node.protocols.kafka.names import topic_uuid
 from tests.fuzz.kafka import plain_records
 from tests.simulation.kafka import records

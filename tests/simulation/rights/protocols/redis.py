@@ -1,6 +1,6 @@
 """Sends the Redis commands that have keys or that list something."""
 
-from node.entries import index
+from node.log.redis_streams import index
 from node.protocols.redis.entry_ids import format_id
 from tests.simulation.redis.harness import WireClient
 from tests.simulation.rights.session import attempt

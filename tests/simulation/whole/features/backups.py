@@ -5,10 +5,10 @@ import tempfile
 from pathlib import Path
 
 from cluster.tasks import TaskGroup
-from node.backup.errors import BackupFailed
-from node.backup.store import FolderStore
-from node.backup.transfer import TransferProgress
-from node.backup.verify import verify
+from node.cli.backup.errors import BackupFailed
+from node.cli.backup.store import FolderStore
+from node.cli.backup.transfer import TransferProgress
+from node.cli.backup.verify import verify
 from quorumq.errors import QuorumqError
 from tests.integration import backups
 from tests.simulation.whole import audit

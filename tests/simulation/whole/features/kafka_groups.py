@@ -3,8 +3,8 @@
 import asyncio
 from contextlib import suppress
 
-from node.api.groups import GroupRefused
-from node.rpc.errors import RequestRefused
+from node.api.topics.groups import GroupRefused
+from node.base.rpc.errors import RequestRefused
 from quorumq.errors import QuorumqError
 from tests.simulation.groups.harness import SimulatedMember, coordinator_of
 from tests.simulation.whole.ledger import now

@@ -3,9 +3,9 @@
 import asyncio
 from contextlib import suppress
 
-from node.api.groups import GroupRefused
-from node.consume.dead_letters.targets import partition_of_key
-from node.rpc.errors import RequestRefused
+from node.api.topics.groups import GroupRefused
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.targets import partition_of_key
 from tests.fuzz.kafka import read_back
 from tests.simulation.groups.harness import SimulatedMember, coordinator_of
 from tests.simulation.kafka import records

@@ -1,0 +1,1 @@
+"""Admits calls, and states the rights that each kind of resource requires."""

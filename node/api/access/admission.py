@@ -1,0 +1,268 @@
+"""Authenticates, authorizes and audits every call, before any service sees it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from typing import Any, NoReturn, TypeVar
+
+from google.protobuf.message import Message
+
+from node.api.access.reply_topics import ReplyRule
+from node.api.access.rules import AccessRule, Rule, missing_right
+from node.api.access.ticket import Ticket
+from node.api.auth.audit import AuditLog
+from node.api.auth.authenticator import Authenticator, unless_outdated
+from node.api.auth.authorizer import Authorizer
+from node.api.auth.credentials import Origin, Password, ScramProof, SignedRequest
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.permissions import ANONYMOUS, AuthMethod, Principal
+from node.api.auth.quotas import PrincipalQuotas, Traffic
+from node.api.auth.shares import Slots
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.base.counters import NodeCounters
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.produce_request import ReceivedProduce
+from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from quorumq.channel import CallFailed
+from quorumq.v1.security_pb2 import CreateTokenResponse
+
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
+Serve = Callable[[Q, RequestContext], Awaitable[R]]
+ApiCall = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
+
+REVIEW_EVERY_S = 1.0
+
+
+class Admission:
+    """Decides whether a call may start and whether it may continue.
+
+    While authentication is disabled, it only resolves names in the caller's namespace.
+    """
+
+    def __init__(
+        self,
+        access: CatalogAccess,
+        options: SecurityOptions,
+        *,
+        authenticator: Authenticator,
+        audit: AuditLog,
+        counters: NodeCounters,
+    ) -> None:
+        self.mode = options.mode
+        self.is_enabled = options.mode is not AuthMode.DISABLED
+        self.catalog = access.catalog
+        self.authorizer = Authorizer(access.catalog)
+        self.reply_rule = ReplyRule(access.catalog)
+        self.quotas = PrincipalQuotas(access.catalog, counters)
+        self.challenge = authenticator.challenge
+        self._access = access
+        self._authenticator = authenticator
+        self._audit = audit
+        self._audits_changes = self.is_enabled or options.audit_file is not None
+        self._counters = counters
+        self._calls = Slots("calls_max", options.calls_max)
+        self._tickets: dict[Ticket, None] = {}
+
+    async def admit(self, operation: str, context: RequestContext) -> Ticket:
+        """Authenticates the caller. The ticket must be used as a context manager at once."""
+        if not self.is_enabled:
+            return Ticket(operation, context)
+        origin = context.origin()
+        try:
+            await self._authenticate(context, origin)
+        except RequestRefused as refused:
+            self._audit.denial(operation, self._claimed(context), origin.host, refused)
+            raise
+        context.client.user = "" if context.principal is ANONYMOUS else context.principal.name
+        context.authorizer = None if context.principal.is_unrestricted else self.authorizer
+        if self.quotas.claim_slot is not None:
+            await self.quotas.prepare_entry(context.principal, origin.connection_id)
+        self.quotas.enter(context.principal, origin.connection_id)
+        if context.is_call:
+            try:
+                self._calls.take(context.principal)
+            except RequestRefused:
+                self.quotas.leave(context.principal, origin.connection_id)
+                raise
+        ticket = Ticket(operation, context, origin, self._release)
+        self._tickets[ticket] = None
+        return ticket
+
+    def replace_principal(self, connection_id: str, principal: Principal) -> None:
+        """Gives the running calls of a connection newer credentials of the same principal."""
+        for ticket in self._tickets:
+            context = ticket.context
+            is_same = context.principal.name == principal.name
+            if is_same and ticket.origin.connection_id == connection_id:
+                context.principal = principal
+
+    def record_denial(self, operation: str, context: RequestContext, why: RequestRefused) -> None:
+        """Audits a caller that was rejected before `admit`."""
+        self._audit.denial(operation, context.principal, context.client_host(), why)
+
+    async def authorize(self, ticket: Ticket, request: Any, *rules: Rule) -> None:
+        """Qualifies the request's names in place, and raises RequestRefused if it is denied."""
+        context = ticket.context
+        if context.namespace != DEFAULT_NAMESPACE:  # The services assume the default.
+            for rule in rules:
+                if isinstance(rule, AccessRule):
+                    rule.qualify(request, context)
+        if context.authorizer is None:
+            return
+        try:
+            return self._check(ticket, request, rules)
+        except RequestRefused as refused:
+            if refused.reason not in ("PERMISSION_DENIED", "PRODUCER_EXPIRED"):
+                raise
+        # The right may have been granted through another node a moment ago.
+        is_fresh = await self._access.fresh(Deadline(FRESH_S))
+        try:
+            with unless_outdated(is_fresh):
+                self._check(ticket, request, rules)
+        except RequestRefused as refused:
+            self._audit.denial(ticket.operation, context.principal, ticket.origin.host, refused)
+            raise
+
+    async def authorize_replies(self, ticket: Ticket, received: ReceivedProduce) -> None:
+        """Applies `reply_rule` to a batch of any size."""
+        for number, rule in enumerate(self.reply_rule.parts(received)):
+            if number:
+                await asyncio.sleep(0)
+            await self.authorize(ticket, received, rule)
+
+    def query(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
+        """Returns an API call that admits a request and then passes it to a service."""
+        return self._call(operation, (rule, *more), lambda t, request: serve(request, t.context))
+
+    def change(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
+        """Does the same for an administrative change, which the audit log records."""
+        if not self._audits_changes:
+            return self.query(operation, serve, rule, *more)
+
+        async def audited(ticket: Ticket, request: Q) -> R:
+            context, outcome = ticket.context, "OUTCOME_UNKNOWN"
+            caller = operation, context.principal, context.client_host(), request
+            # This entry remains if the node dies after the change has committed.
+            self._audit.change(*caller, "STARTED")
+            created = ""
+            try:
+                with AS_REFUSALS:
+                    response = await serve(request, context)
+                outcome = "OK"
+                if isinstance(response, CreateTokenResponse):
+                    created = response.token.token_id
+                return response
+            except RequestRefused as refused:
+                outcome = refused.reason
+                raise
+            finally:
+                self._audit.change(*caller, outcome, created=created)
+
+        return self._call(operation, (rule, *more), audited)
+
+    def download(self, operation: str, serve: Serve[Q, R], *rules: Rule) -> ApiCall[Q, R]:
+        """Does the same for a call that returns records, and that may wait for them."""
+
+        async def metered(ticket: Ticket, request: Q) -> R:
+            context = ticket.context
+            self.quotas.check(context.principal, Traffic.CONSUME)
+            response = await ticket.guard(lambda: serve(request, context))
+            if context.authorizer is not None:
+                self.quotas.charge(context.principal, Traffic.CONSUME, response.ByteSize())
+            return response
+
+        return self._call(operation, rules, metered)
+
+    async def review_tickets(self) -> NoReturn:
+        """Revokes calls whose credentials or rights have ended since they were admitted."""
+        reviewed_version = 0
+        while True:
+            await asyncio.sleep(REVIEW_EVERY_S)
+            self._authenticator.root_token.reload()
+            self.quotas.forget_idle()
+            has_changed, reviewed_version = (
+                reviewed_version != self.catalog.version,
+                self.catalog.version,
+            )
+            for ticket in self._tickets:
+                if ticket.revocation is None and (why := self._revocation(ticket, has_changed)):
+                    principal, host = ticket.context.principal, ticket.origin.host
+                    self._audit.denial(ticket.operation, principal, host, why)
+                    ticket.revoke(why)
+
+    def _call(
+        self, operation: str, rules: tuple[Rule, ...], run: Callable[[Ticket, Q], Awaitable[R]]
+    ) -> ApiCall[Q, R]:
+        async def call(request: Q, context: RequestContext) -> R:
+            with AS_REFUSALS, await self.admit(operation, context) as ticket:
+                await self.authorize(ticket, request, *rules)
+                return await run(ticket, request)
+
+        return call
+
+    async def _authenticate(self, context: RequestContext, origin: Origin) -> None:
+        if context.principal is ANONYMOUS:
+            context.principal = await self._authenticator.authenticate(
+                context.credentials(), origin
+            )
+            self._counters.anonymous_requests += context.principal is ANONYMOUS
+        elif why := self._authenticator.why_invalid(context.principal):
+            raise RequestRefused("UNAUTHENTICATED", why)
+
+    def _claimed(self, context: RequestContext) -> Principal:
+        """Returns whom a rejected caller claimed to be. An unknown user name is left out, because
+        it may be a password that was typed into the wrong field."""
+        with suppress(RequestRefused):  # The credentials may be malformed.
+            credentials = context.credentials()
+            if (
+                isinstance(credentials, Password | ScramProof)
+                and credentials.user in self.catalog.users
+            ):
+                return Principal(credentials.user, AuthMethod.PASSWORD)
+            if isinstance(credentials, SignedRequest) and (
+                key := self.catalog.tokens.get(credentials.key_id)
+            ):
+                return Principal(key.user, AuthMethod.ACCESS_KEY, proof=key.token_id)
+        return context.principal
+
+    def _check(self, ticket: Ticket, request: Any, rules: tuple[Rule, ...]) -> None:
+        context = ticket.context
+        for rule in rules:
+            for permission in rule(request, context):
+                if not context.has(permission):
+                    raise missing_right(context, permission)
+                ticket.depends_on(permission)
+
+    def _revocation(self, ticket: Ticket, rights_changed: bool) -> RequestRefused | None:
+        context = ticket.context
+        if why := self._authenticator.why_invalid(context.principal):
+            return RequestRefused("UNAUTHENTICATED", why)
+        if rights_changed and ticket.permissions and not any(map(context.has, ticket.permissions)):
+            return missing_right(context, next(iter(ticket.permissions)))
+        return None
+
+    def _release(self, ticket: Ticket) -> None:
+        del self._tickets[ticket]
+        if ticket.context.is_call:
+            self._calls.give(ticket.context.principal)
+        self.quotas.leave(ticket.context.principal, ticket.origin.connection_id)
+
+
+class _AsRefusals:
+    """Converts the exceptions of lower layers, so that adapters handle RequestRefused only."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        # A broken connection is reported by the adapter's own `send`, and goes back to it as is.
+        unchanged = (RequestRefused, ConnectionError, CallFailed)
+        if isinstance(error, Exception) and not isinstance(error, unchanged):
+            raise refused_of(error) from error
+
+
+AS_REFUSALS = _AsRefusals()

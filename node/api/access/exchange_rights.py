@@ -1,0 +1,52 @@
+"""States the permissions on exchanges, which ACL entries name like topics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from node.api.auth.permissions import Action, Permission
+from node.messaging.routing.router import RoutedQueue, resource_of
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.tables import TopicTables
+from quorumq.v1.queues_pb2 import QueueConfig
+
+# The name under which RabbitMQ's tools show the default exchange.
+_DEFAULT_RESOURCE = "amq.default"
+
+
+def exchange_right(action: Action, namespace: str, exchange: str) -> Permission:
+    """A right on one subscription of a topic with the same name does not suffice."""
+    return Permission(action, resource_of(namespace, exchange or _DEFAULT_RESOURCE))
+
+
+def forwarding_right(namespace: str, exchange: str) -> Permission:
+    """Returns what a caller needs to name an alternate or dead-letter exchange.
+
+    The default exchange leads to every queue, so only an entry for the whole namespace covers it.
+    """
+    if exchange == DEFAULT_EXCHANGE:
+        return Permission(Action.PRODUCE, f"{namespace}/*")
+    return exchange_right(Action.PRODUCE, namespace, exchange)
+
+
+def dead_letter_rights(
+    catalog: TopicTables, namespace: str, config: QueueConfig
+) -> Iterator[Permission]:
+    """Yields what a caller needs for a queue's dead-letter exchange, if it has one.
+
+    With a fixed routing key, the default exchange leads to one queue only.
+    """
+    if not config.HasField("dead_letter_exchange"):
+        return
+    if config.dead_letter_exchange != DEFAULT_EXCHANGE or not config.dead_letter_routing_key:
+        yield forwarding_right(namespace, config.dead_letter_exchange)
+        return
+    key = resource_of(namespace, config.dead_letter_routing_key)
+    queue = catalog.object_by_name(QUEUE_KIND, key)
+    topic = None if queue is None else catalog.topic_by_id(queue.topic_id)
+    yield Permission(Action.PRODUCE, key if topic is None else topic.name, alias=key)
+
+
+def describe_right(queue: RoutedQueue) -> Permission:
+    return Permission(Action.DESCRIBE, queue.resource, queue.subscription)

@@ -1,0 +1,79 @@
+"""Decides who may use a consumer group, from the rights on its subscriptions.
+
+The rights on the topics that members read now keep strangers out. A topic that the group merely
+read in the past locks nobody out. Offsets are also checked one topic at a time. An ACL entry
+on the group itself admits its principal, whichever topics the group has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.delivery.kafka_groups.hosted import HostedGroup
+from node.delivery.kafka_groups.model import GroupJoin, MemberClaim
+
+
+def topic_rights(action: Action, group: HostedGroup, topics: Iterable[str]) -> Iterator[Permission]:
+    return (Permission(action, topic, group.key) for topic in topics)
+
+
+def is_granted(action: Action, group: HostedGroup, context: RequestContext) -> bool:
+    """Returns whether the caller is unrestricted, or has an ACL entry on the group itself."""
+    authorizer = context.authorizer
+    return authorizer is None or authorizer.allows_group(context.principal, action, group.key)
+
+
+def may_use(
+    action: Action, group: HostedGroup, context: RequestContext, claims: Sequence[MemberClaim] = ()
+) -> bool:
+    """`claims` are the members for which the caller speaks, if any."""
+    if is_granted(action, group, context):
+        return True
+    is_owner = group.owner == context.principal.name
+    if active := group.machine.active_topics():
+        # A member that has lost one topic must be able to continue, and to drop that topic.
+        is_member = bool(claims) and all(one.member_id in group.machine.members for one in claims)
+        enough = any if is_owner or is_member else all
+        return enough(map(context.has, topic_rights(action, group, active)))
+    if is_owner:
+        return True
+    if topics := group.guarded_topics():
+        return any(map(context.has, topic_rights(action, group, topics)))
+    # A group without topics belongs to its creator, but any consumer may take an empty one.
+    is_taken = group.machine.members or (group.exists and action is not Action.CONSUME)
+    return not is_taken or context.has(Permission(action))
+
+
+def consumable(
+    group: HostedGroup, topics: Iterable[str], context: RequestContext
+) -> tuple[str, ...]:
+    return tuple(
+        name for name in topics if context.has(Permission(Action.CONSUME, name, group.key))
+    )
+
+
+def may_join(group: HostedGroup, request: GroupJoin, context: RequestContext) -> bool:
+    """The group's creator may join with new topics while members still hold the revoked ones."""
+    topics = request.topics
+    if not (consumable(group, topics, context) if topics else _may_consume_anything(context)):
+        return is_granted(Action.CONSUME, group, context)
+    is_owner = group.owner == context.principal.name
+    return is_owner or may_use(Action.CONSUME, group, context, [MemberClaim(request.member_id)])
+
+
+def may_delete(group: HostedGroup, context: RequestContext) -> bool:
+    """The deletion of a group deletes its subscription in every topic."""
+    rights = topic_rights(Action.ADMIN, group, group.guarded_topics())
+    return is_granted(Action.DELETE, group, context) or (
+        may_use(Action.ADMIN, group, context) and all(map(context.has, rights))
+    )
+
+
+def _may_consume_anything(context: RequestContext) -> bool:
+    return context.authorizer is None or any(
+        rule.action in (Action.CONSUME, Action.ADMIN)
+        and not (rule.is_on_groups or rule.is_on_transactional_ids)
+        for rule in context.authorizer.rules_of(context.principal)
+    )

@@ -1,0 +1,261 @@
+"""Keeps a requester from directing a responder's replies to a place that is closed to it.
+
+Every protocol's records pass this check. It reads each field that some consumer sees as the reply
+address, and resolves the address in each way that a responder may.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+from google.protobuf.message import DecodeError
+
+from node.api.access.rules import Rule, denied
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.api.destinations.directory import (
+    DIRECT_SUFFIX,
+    DURABLE_PREFIX,
+    TOPIC_SUFFIX,
+    DestinationDirectory,
+    is_pattern,
+    literal_start,
+)
+from node.api.records import WireProtocol
+from node.base.records.batches import batch_of
+from node.base.records.compression import decompressed
+from node.base.records.ingest import HEADERS_PER_BATCH_MAX, parse
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
+from node.messaging.queues.replicated.directory import QueueDirectory
+from node.messaging.queues.transient.directory import REPLY_PREFIX, TransientDirectory
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.topics.model import is_topic_name, namespace_of
+from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
+from node.v1 import wire_pb2 as wire
+from node.v1.kafka_record_pb2 import KafkaRecordDetails
+from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
+from quorumq.v1.messaging_pb2 import AckRequest
+from quorumq.v1.records_pb2 import Header, Record
+
+_REPLY_TO = b"reply-to"
+_JMS_REPLY_TO = b"JMSReplyTo"  # See node/base/filters/jms_fields.py.
+REPLY_NAMES_MAX = 500  # that one rule resolves
+_ADDRESSES_PER_PART = 20
+_LENGTH_MAX = 4 * NAME_BYTES_MAX  # A longer text names nothing.
+_JMS_PREFIX = re.compile(r"(?:queue|topic)://|/(?:queue|topic)/")
+_JMS_SYNTAX = re.compile(rf"[,?\s\x00-\x20]|{_JMS_PREFIX.pattern}")
+# Java removes the characters up to the space from a name, and Python all white space.
+_BLANKS = "".join(one for one in map(chr, range(0x3001)) if one <= " " or one.isspace())
+# A URL or a mail address is never taken for a missing name.
+_PLAIN_NAME = re.compile(r"([A-Za-z0-9]{1,200}[._:-])[^@,?/]{0,200}(?<!\s)")
+_EXCHANGE_FORM = re.compile(r"(?:(?:direct|fanout|topic|headers)://)?[^/]+/(?!/)")
+_AMQP, _KAFKA, _SQS = (WireProtocol[name].value for name in ("AMQP", "KAFKA", "SQS"))
+# These are bits of the first byte of AMQP's property flags. Each property before `reply_to` is
+# listed with the size of its length prefix and its fixed size.
+_AMQP_REPLY_TO = 0x02
+_AMQP_EARLIER = ((0x80, 1, 0), (0x40, 1, 0), (0x20, 4, 0), (0x10, 0, 1), (0x08, 0, 1), (0x04, 1, 0))
+_AMQP_FIELD = re.compile(rb"\x08reply-to[Sx]\x00\x00(?=(..))", re.DOTALL)
+_SQS_JSON_AT = 18
+
+
+class ReplyRule:
+    """Denies a batch whose reply address names a topic, a queue or an exchange that the caller can
+    neither consume from nor produce to.
+
+    Clients also send addresses that name nothing, as Celery does with every task, and those pass.
+    To keep that from revealing which names exist, a missing name is treated like an existing one if
+    another name begins with the same word.
+    """
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._transient = TransientDirectory(catalog)
+        self._directory = DestinationDirectory(catalog, QueueDirectory(catalog), self._transient)
+
+    def __call__(
+        self, received: ReceivedProduce, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        """Is the rule for a batch of one record. Larger batches are checked in `parts`."""
+        return self._check(_reply_addresses(bytes(received.batch or b"")), received, context)
+
+    def parts(self, received: ReceivedProduce) -> Iterator[Rule]:
+        """Yields rules that together cover a batch, and that each take a bounded time."""
+        addresses = _reply_addresses(bytes(received.batch or b""))
+        for first in range(0, len(addresses), _ADDRESSES_PER_PART):
+            yield partial(self._check, addresses[first : first + _ADDRESSES_PER_PART])
+
+    def _check(
+        self, addresses: list[str], received: ReceivedProduce, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        # An AMQP or SQS responder resolves the address in the namespace of the request's queue.
+        target = namespace_of(context.qualify(received.request.topic)) or context.namespace
+        for address, name in _readings(addresses):
+            for namespace in dict.fromkeys((context.namespace, target)):
+                for resource in self._resources(namespace, name, "topic" in address):
+                    if not self._may_use(resource, context):
+                        who, what = context.principal.name, address[:200]
+                        text = f"{who} lacks the right 'consume' on {what}, named in reply-to"
+                        raise denied(text)
+        return ()
+
+    def of_settlements(
+        self, request: AckRequest, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        """Is the rule for the headers that a consumer adds to its dead letters."""
+        letters = (one.dead_letter for one in request.settlements if one.HasField("dead_letter"))
+        records = (Record(headers=letter.headers).SerializeToString() for letter in letters)
+        if not (named := list(filter(may_name_reply, records))):
+            return ()
+        return self(
+            ReceivedProduce(wire.ProduceRequest(topic=request.topic), batch_of(named)), context
+        )
+
+    def _may_use(self, resource: str, context: RequestContext) -> bool:
+        if context.has(Permission(Action.CONSUME, resource, via_subscription=resource[-1] != "*")):
+            return True
+        is_temporary = False
+        if (queue := self._transient.get(resource)) is not None:
+            is_temporary = queue.is_temporary and self._catalog.topic_by_name(resource) is None
+        return context.has(Permission(Action.PRODUCE, resource, is_temporary=is_temporary))
+
+    def _resources(self, namespace: str, name: str, may_be_topic: bool) -> Iterator[str]:
+        """Yields the names that ACL entries have for the things that an address may mean."""
+        if is_pattern(name) and "," not in name and not _JMS_PREFIX.match(name):
+            # Escaping changes a name after its first word, and `>` also matches no word at all.
+            word, dot, _ = literal_start(name).partition(".")
+            yield f"{namespace}/{word}{dot}*"
+            name = name.partition(".>")[0]
+        topic = name if "/" in name else f"{namespace}/{name}"
+        if self._catalog.topic_by_name(topic) is not None or self._hides(namespace, topic):
+            yield topic
+        yield from self._queue_resources(namespace, name)
+        # The messages of a JMS client may go to one of these instead.
+        for suffix in (DIRECT_SUFFIX, TOPIC_SUFFIX) if may_be_topic else (DIRECT_SUFFIX,):
+            yield from self._queue_resources(namespace, name + suffix, must_exist=True)
+        if "/" in name:
+            # Spring AMQP reads `exchange/key`, and RabbitMQ's Java client `type://exchange/key`.
+            exchange, _, key = name.split("://", 1)[-1].partition("/")
+            if not exchange:
+                yield from self._queue_resources(namespace, key)
+            elif self._catalog.exchange(namespace, exchange) or (
+                _EXCHANGE_FORM.match(name) and self._is_near(namespace, exchange)
+            ):
+                yield f"{namespace}/{escape(exchange)}"
+
+    def _queue_resources(
+        self, namespace: str, name: str, *, must_exist: bool = False
+    ) -> Iterator[str]:
+        try:
+            key = f"{namespace}/{escape(name)}"
+        except RequestRefused:  # No queue can have this name.
+            return
+        if (stored := self._catalog.object_by_name(QUEUE_KIND, key)) is not None:
+            topic = self._catalog.topic_by_id(stored.topic_id)
+            yield key if topic is None else topic.name
+        elif self._catalog.topic_by_name(key) is not None or (
+            not must_exist and self._is_near(namespace, name)
+        ):
+            yield key
+
+    def _hides(self, namespace: str, topic: str) -> bool:
+        """Returns whether the full name of a missing topic must pass for an existing one."""
+        other, _, name = topic.partition("/")
+        if not is_topic_name(topic):
+            return False
+        if other == namespace:
+            return self._is_near(namespace, name)
+        return self._catalog.has_topics_in(other)
+
+    def _is_near(self, namespace: str, name: str) -> bool:
+        """Returns whether a topic or a replicated queue begins with the same word."""
+        plain = _PLAIN_NAME.fullmatch(name)
+        if plain is None or name.startswith(REPLY_PREFIX.removesuffix(".")):
+            return False
+        return plain[1] == DURABLE_PREFIX or self._directory.has_name_beginning(namespace, plain[1])
+
+
+def may_name_reply(record: bytes) -> bool:
+    """Returns False if `ReplyRule` need not see a serialized record."""
+    if _REPLY_TO in record or _JMS_REPLY_TO in record:
+        return True
+    try:
+        columns = RecordColumns.FromString(record)
+    except DecodeError:
+        return True
+    return any(any(_hidden_addresses(data)) for data in columns.protocol_data)
+
+
+def _readings(addresses: list[str]) -> Iterator[tuple[str, str]]:
+    """Yields each address with itself, and with each name that ActiveMQ's clients read in it.
+
+    For them it is a list, and each hop may remove blanks, a prefix or the options from a member.
+    """
+    left = REPLY_NAMES_MAX
+    for address in addresses:
+        for name in _names_in(address):
+            if (left := left - 1 - len(name) // _LENGTH_MAX) < 0:
+                text = f"the reply addresses stand for more than {REPLY_NAMES_MAX} destinations"
+                raise RequestRefused("BATCH_TOO_LARGE", text)
+            if len(name) <= _LENGTH_MAX:
+                yield address, name
+
+
+def _names_in(address: str) -> Iterator[str]:
+    yield address
+    for member in address.split(",", REPLY_NAMES_MAX) if _JMS_SYNTAX.search(address) else ():
+        yield (name := member.partition("?")[0].strip(_BLANKS))
+        while prefix := _JMS_PREFIX.match(name):
+            yield (name := name[prefix.end() :].strip(_BLANKS))
+
+
+def _reply_addresses(batch: bytes) -> list[str]:
+    """Raises BatchRefused or RequestRefused for a batch that the leader would reject as well."""
+    batch = decompressed(batch)
+    columns = parse(RecordBatchColumns, batch).records.records
+    hidden = (
+        one for data in dict.fromkeys(columns.protocol_data) for one in _hidden_addresses(data)
+    )
+    values = list(islice(hidden, HEADERS_PER_BATCH_MAX + 1))
+    if (count := max(len(columns.headers), len(values))) > HEADERS_PER_BATCH_MAX:
+        text = f"the batch has {count} headers, {HEADERS_PER_BATCH_MAX} are allowed"
+        raise RequestRefused("BATCH_TOO_LARGE", text)
+    if _REPLY_TO in batch:
+        headers = (parse(Header, one) for one in dict.fromkeys(columns.headers) if _REPLY_TO in one)
+        values += (one.value for one in headers if one.name == "reply-to")
+    if _JMS_REPLY_TO in batch:
+        named = (one for one in dict.fromkeys(columns.headers) if _JMS_REPLY_TO in one)
+        values += (h.value for one in named if (h := parse(Header, one)).name == "JMSReplyTo")
+    return [value.decode(errors="replace") for value in dict.fromkeys(values)]
+
+
+def _hidden_addresses(data: bytes) -> Iterator[bytes]:
+    """Yields the addresses in a record's protocol data, which any producer can write."""
+    if data.startswith(_AMQP):
+        if data[1:2] and data[1] & _AMQP_REPLY_TO:
+            yield _amqp_property(data)
+        # Clients differ in which of several fields with one name they show.
+        for field in _AMQP_FIELD.finditer(data) if _REPLY_TO in data else ():
+            start = field.end() + 2
+            yield data[start : start + min(int.from_bytes(field[1]), 1_024)]
+    elif data.startswith(_KAFKA) and _REPLY_TO in data:
+        with suppress(DecodeError):
+            headers = KafkaRecordDetails.FromString(data[1:]).headers
+            yield from (one.value for one in headers if one.name == "reply-to")
+    elif data.startswith(_SQS) and (_REPLY_TO in data or b"\\u" in data):
+        with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            yield json.loads(data[_SQS_JSON_AT:])["a"]["reply-to"]["StringValue"].encode()
+
+
+def _amqp_property(data: bytes) -> bytes:
+    at = 3
+    for flag, prefix_size, fixed_size in _AMQP_EARLIER:
+        if data[1] & flag:
+            at += prefix_size + fixed_size + int.from_bytes(data[at : at + prefix_size])
+    return data[at + 1 : at + 1 + int.from_bytes(data[at : at + 1])]

@@ -1,0 +1,78 @@
+"""Decides who may use a transactional id or a session, and who may see its transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from node.api.access.admission import Admission
+from node.api.access.rules import denied
+from node.api.access.ticket import Ticket
+from node.api.access.transaction_rights import transactional_id_right
+from node.api.auth.permissions import ANONYMOUS, Action, Permission
+from node.api.context import RequestContext
+from node.api.exchanges.topology_listing import namespace_in
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.messaging.transactions.coordinators import Caller
+from node.partition.coordinator.rows import is_session, session_key
+from node.v1.transactions_pb2 import CoordinatorRow
+from quorumq.v1.transactions_pb2 import OpenTransactionalProducerRequest
+
+ID_BYTES_MAX = 255
+
+
+def id_key(namespace: str, transactional_id: str, context: RequestContext) -> str:
+    """Raises RequestRefused."""
+    if not 1 <= len(transactional_id.encode()) <= ID_BYTES_MAX:
+        raise bad_request("transactional_id", f"must have 1 to {ID_BYTES_MAX} bytes")
+    return f"{namespace_in(namespace, context)}/{transactional_id}"
+
+
+def named_caller(namespace: str, transactional_id: str, context: RequestContext) -> Caller:
+    """An id belongs to the principal that opened it, but an ACL entry on the id overrides that."""
+    key = id_key(namespace, transactional_id, context)
+    return Caller(key, _owner_name(context), context.has(_right(Action.PRODUCE, key)))
+
+
+def session_caller(session: str, context: RequestContext) -> Caller:
+    """Each principal has sessions of its own."""
+    return Caller(session_key(_owner_name(context), session), _owner_name(context))
+
+
+def namespace_rule(
+    request: OpenTransactionalProducerRequest, context: RequestContext
+) -> tuple[Permission, ...]:
+    """Keeps a principal from claiming the ids of a namespace in which it has no rights."""
+    caller = named_caller(request.namespace, request.transactional_id, context)
+    namespace, authorizer = caller.key.partition("/")[0], context.authorizer
+    if caller.overrides_owner or authorizer is None:
+        return ()
+    if not authorizer.is_user_of(context.principal, namespace):
+        raise denied(f"{context.principal.name} may not produce or consume in {namespace}")
+    return ()
+
+
+def may_on_row(action: Action, context: RequestContext, row: CoordinatorRow) -> bool:
+    if row.owner == context.principal.name:
+        return True
+    return context.has(Permission(action) if is_session(row.key) else _right(action, row.key))
+
+
+@contextmanager
+def auditing_denial(admission: Admission, ticket: Ticket) -> Iterator[None]:
+    """Records a denial by the coordinator, which alone knows the owner of an id."""
+    try:
+        yield
+    except RequestRefused as refused:
+        if refused.reason == "PERMISSION_DENIED":
+            admission.record_denial(ticket.operation, ticket.context, refused)
+        raise
+
+
+def _right(action: Action, key: str) -> Permission:
+    namespace, _, transactional_id = key.partition("/")
+    return transactional_id_right(action, namespace, transactional_id)
+
+
+def _owner_name(context: RequestContext) -> str:
+    return "" if context.principal is ANONYMOUS else context.principal.name

@@ -1,0 +1,184 @@
+"""What a queue has not settled in one partition: records in order, each with its state.
+
+Looking at all rows of a queue takes a while, and the loop goes on meanwhile. So what changes just
+then may be told as it was a moment before, but every record comes once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from heapq import nsmallest
+from itertools import islice
+from typing import NamedTuple
+
+from node.base.filters.paced_selector import PacedSelector
+from node.base.records.batches import records_of
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import Deadline
+from node.delivery.queue.coverage import PacedFilter
+from node.delivery.redis_groups import views as named
+from node.log.redis_streams.index import shown_id
+from node.partition.offset_bits import runs
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import row_columns
+from node.v1 import command_pb2
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import records_pb2
+
+BYTES_MAX = 1 << 20  # of one answer, but for its last record
+_RECORD_BYTES_MAX = 65_536
+_RECORDS_LOOKED_AT_MAX = 20_000  # for one answer
+# The same, since a step takes 0.4 s where 200,000 rows wait: who asks gives up after 3 s.
+_LOOK_S = 1.0
+# Of one step, between which the loop goes on.
+_RECORDS_AT_ONCE = 1_000
+_ROWS_AT_ONCE = 10_000
+
+_NEVER_LEASED = Waiting(0, 0, History(), 0)
+
+
+class _Place(NamedTuple):
+    """A row of the queue, and its first record from the position on."""
+
+    offset: int
+    row_id: int
+    row: Row
+    holder: str = ""  # the session id of a named consumer
+
+
+async def browse(
+    local: LocalReplica, queue: Queue, filters: PacedFilter, request: pb.BrowseRecordsRequest
+) -> pb.BrowseRecordsResponse:
+    """At most `page_size` records from the offset `page_token` on; `next_page_token` is where to go
+    on. Raises CorruptRow, CorruptEntry."""
+    response, store = pb.BrowseRecordsResponse(), local.store
+    position, looked_at, size = int(request.page_token), 0, 0
+    within = Deadline(_LOOK_S)
+    selector = PacedSelector(request.selector) if request.selector else None
+    while looked_at < _RECORDS_LOOKED_AT_MAX and within.left_s():
+        cursor = queue.cursor
+        rows = await _rows_from(queue, position)
+        begin = rows[0].offset if rows else max(position, cursor)
+        found = store.read(begin, bytes_max=0)
+        if not found:
+            return response  # that was the last one
+        stored = found[0]
+        begin = max(store.machine.live_offset(begin), stored.row.base_offset)  # some may be gone
+        columns = command_pb2.Columns.FromString(row_columns(stored.row))
+        if columns.subscription_id not in ("", queue.subscription_id):  # it came back to another
+            position, looked_at = stored.row.next_offset, looked_at + stored.row.record_count
+            continue
+        end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
+        if len(rows) == _RECORDS_AT_ONCE:  # of the others nothing is known here
+            end = min(end, rows[-1].offset + 1)
+        bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+        held = _held(queue, cursor, rows, begin, end)
+        removed = store.machine.compacted.bits(begin, max(0, end - begin))
+        for offset in sorted(held):
+            if removed >> offset - begin & 1:
+                continue
+            body = bodies[offset - stored.row.base_offset]
+            # The queue has yet to apply its filters from the cursor on. Redriven records skip them.
+            if offset >= cursor and not columns.subscription_id and await filters.excludes(body):
+                continue
+            shown = pb.BrowsedRecord(
+                partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
+            )
+            _tell_state(shown, queue, *held[offset])
+            if await _is_wanted(request, selector, shown, body):
+                shown.entry_id = shown_id(store, stored.row, offset)
+                response.records.append(shown)
+                size += shown.ByteSize()
+            if (
+                len(response.records) == request.page_size
+                or size > BYTES_MAX
+                or not within.left_s()
+            ):
+                response.next_page_token = str(offset + 1)
+                return response
+        position, looked_at = end, looked_at + end - begin
+        if request.selector:
+            await asyncio.sleep(0)
+    response.next_page_token = str(position)
+    return response
+
+
+async def _rows_from(queue: Queue, position: int) -> list[_Place]:
+    """Those with the next records, in order; at most _RECORDS_AT_ONCE."""
+    pending = named.rows_from(queue, position, _RECORDS_AT_ONCE)
+    found = [_Place(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
+    # All as of now: what goes from one table to another meanwhile would be in neither.
+    for rows in [iter(list(table.items())) for table in queue.tables]:
+        while some := list(islice(rows, _ROWS_AT_ONCE)):
+            for row_id, row in some:
+                skipped = max(0, position - row.base_offset)
+                if rest := row.bits >> skipped:
+                    first = row.base_offset + skipped + (rest & -rest).bit_length() - 1
+                    found.append(_Place(first, row_id, row))
+            found = nsmallest(_RECORDS_AT_ONCE, found)
+            await asyncio.sleep(0)
+    return found
+
+
+def _held(
+    queue: Queue, cursor: int, rows: list[_Place], begin: int, end: int
+) -> dict[int, tuple[int, Row, str]]:
+    """Each record begin <= offset < end that is not settled, with its row; 0 = none yet."""
+    ahead = range(max(begin, cursor), end)
+    held: dict[int, tuple[int, Row, str]] = {
+        offset: (0, _NEVER_LEASED, "") for offset in ahead if offset not in queue.cancelled
+    }
+    for _, row_id, row, holder in rows:
+        for first, last in runs(row.base_offset, within(row, begin, end - begin)):
+            held.update(dict.fromkeys(range(first, last + 1), (row_id, row, holder)))
+    return held
+
+
+def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, holder: str) -> None:
+    shown.delivery_count, shown.failed_attempts = (
+        row.history.delivery_count,
+        row.history.failed_attempts,
+    )
+    match row:
+        case Lease():
+            shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row_id
+            session = queue.sessions.get(row.session)
+            shown.session_id = holder if session is None else session.session_id
+        case Prepared():
+            shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row.lease_id
+        case DeadLetters():
+            shown.state = pb.RECORD_STATE_DEAD_LETTERING
+        case Waiting() if row.due_at_ms:
+            shown.state, shown.due_at_ms = pb.RECORD_STATE_DELAYED, row.due_at_ms
+        case _:
+            shown.state = pb.RECORD_STATE_WAITING
+
+
+async def _is_wanted(
+    request: pb.BrowseRecordsRequest,
+    selector: PacedSelector | None,
+    shown: pb.BrowsedRecord,
+    body: bytes,
+) -> bool:
+    """Adds the record if it is."""
+    if request.states and shown.state not in request.states:
+        return False
+    record = records_pb2.Record.FromString(body)
+    if shown.due_at_ms and not shown.delivery_count:  # its row may be due before or behind it
+        shown.due_at_ms = record.deliver_at_ms or shown.append_time_ms + record.delay_ms
+    if request.HasField("key") and (not record.HasField("key") or record.key != request.key):
+        return False
+    if request.header_name:
+        values = [header.value for header in record.headers if header.name == request.header_name]
+        if not values or (request.HasField("header_value") and request.header_value not in values):
+            return False
+    if selector is not None:
+        # A waiting record is judged as it would be for its next delivery.
+        count = shown.delivery_count + (shown.state != pb.RECORD_STATE_LEASED)
+        if not await selector.matches(record, count):
+            return False
+    if len(body) <= _RECORD_BYTES_MAX:
+        shown.record.CopyFrom(record)
+    return True

@@ -1,0 +1,241 @@
+"""Lists the administrative calls, each with the permission that it needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from node.api.access.admission import Admission
+from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED, CREATE_TOPIC, AccessRule, denied
+from node.api.access.trace_access import redact, trace_rule
+from node.api.admin.connections.calls import ConnectionApi
+from node.api.admin.moves import sources_of
+from node.api.admin.service import AdminService
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.api.redis_streams.keys import StreamKeysApi
+from node.api.topics.definitions import DefinitionsApi
+from node.api.topics.topology import TopologyApi
+from node.messaging.routing.barrier import TopologyBarrier
+from quorumq.v1 import admin_pb2 as pb
+
+_DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
+_DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
+_DESCRIBE_SUBSCRIPTION = AccessRule(Action.DESCRIBE, "topic", "subscription")
+_DELETE_RECORDS = AccessRule(Action.DELETE)
+_DELETE_TOPIC = AccessRule(Action.DELETE, "name")
+_ADMIN_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "subscription")
+_DEFINE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name")
+_DEAD_LETTER_TARGET = AccessRule(Action.PRODUCE, "config.dead_letter_topic", is_optional=True)
+_REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription")
+
+
+class AdminApi:
+    """Offers each RPC of admin.proto as `await api.admin.rpc_name(request, context)`."""
+
+    def __init__(
+        self,
+        service: AdminService,
+        admission: Admission,
+        connections: ConnectionApi,
+        barrier: TopologyBarrier,
+    ) -> None:
+        self._catalog = admission.catalog
+        self.list_connections = connections.list_connections
+        self.list_consumers = connections.list_consumers
+        self.describe_connection = connections.describe_connection
+        self.close_connection = connections.close_connection
+        self.topology = TopologyApi(service.topology, admission)
+        self.definitions = DefinitionsApi(service, admission)
+        self.stream_keys = StreamKeysApi(service, admission, self.topology, barrier)
+        self._add_topic_calls(service, admission)
+        self._add_subscription_calls(service, admission)
+        self._add_cluster_calls(service, admission)
+        self._add_monitoring_calls(service, admission)
+
+    def _add_topic_calls(self, service: AdminService, admission: Admission) -> None:
+        query, change = admission.query, admission.change
+        topics, partitions = service.topics, service.partitions
+        self.create_topic = change("CreateTopic", topics.create_topic, CREATE_TOPIC)
+        self.alter_topic = change(
+            "AlterTopic", topics.alter_topic, AccessRule(None, "name"), _alter_topic_rule
+        )
+        self.delete_topic = change("DeleteTopic", topics.delete_topic, _DELETE_TOPIC)
+        self.describe_topic = query(
+            "DescribeTopic", partitions.describe_topic, AccessRule(Action.DESCRIBE, "name")
+        )
+        self.list_topics = query("ListTopics", topics.list_topics, AUTHENTICATED)
+        self.get_metadata = query(
+            "GetMetadata",
+            service.metadata.get_metadata,
+            AccessRule(
+                Action.DESCRIBE,
+                "topics",
+                is_optional=True,
+                via_subscription=True,
+                is_for_sending=True,
+            ),
+        )
+        self.list_offsets = query(
+            "ListOffsets",
+            partitions.list_offsets,
+            AccessRule(Action.DESCRIBE, via_subscription=True),
+        )
+        self.get_record = admission.download(
+            "GetRecord", partitions.get_record, AccessRule(Action.CONSUME)
+        )
+        self.delete_records = change("DeleteRecords", partitions.delete_records, _DELETE_RECORDS)
+        self.list_producers = query("ListProducers", partitions.list_producers, _DESCRIBE_TOPIC)
+
+    def _add_subscription_calls(self, service: AdminService, admission: Admission) -> None:
+        query, change = admission.query, admission.change
+        subscriptions, consumers, records = (
+            service.subscriptions,
+            service.consumers,
+            service.records,
+        )
+        define = _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
+        self.create_subscription = change(
+            "CreateSubscription", subscriptions.create_subscription, *define
+        )
+        self.alter_subscription = change(
+            "AlterSubscription", subscriptions.alter_subscription, *define
+        )
+        self.delete_subscription = change(
+            "DeleteSubscription", subscriptions.delete_subscription, _DEFINE_SUBSCRIPTION
+        )
+        self.describe_subscription = query(
+            "DescribeSubscription",
+            subscriptions.describe_subscription,
+            AccessRule(Action.DESCRIBE, "topic", "name"),
+        )
+        self.list_subscriptions = query(
+            "ListSubscriptions",
+            subscriptions.list_subscriptions,
+            AccessRule(Action.DESCRIBE, is_optional=True, via_subscription=True),
+        )
+        self.list_leases = query("ListLeases", consumers.list_leases, _DESCRIBE_SUBSCRIPTION)
+        self.release_leases = change("ReleaseLeases", consumers.release_leases, _ADMIN_SUBSCRIPTION)
+        self.list_sessions = query("ListSessions", consumers.list_sessions, _DESCRIBE_SUBSCRIPTION)
+        self.kick_session = change("KickSession", consumers.kick_session, _ADMIN_SUBSCRIPTION)
+        self.seek = change("Seek", subscriptions.seek, _ADMIN_SUBSCRIPTION)
+        self.purge = change("Purge", subscriptions.purge, _ADMIN_SUBSCRIPTION)
+        self.browse_records = admission.download(
+            "BrowseRecords",
+            records.browse_records,
+            AccessRule(Action.CONSUME, "topic", "subscription"),
+        )
+        self.cancel_records = change("CancelRecords", records.cancel_records, _ADMIN_SUBSCRIPTION)
+        self.redrive = change(
+            "Redrive",
+            service.operations.redrive,
+            AccessRule(None, "dead_letter_topic"),
+            AccessRule(None, "selection.dead_letter_topic"),
+            AccessRule(None, "source_topic"),
+            _redrive_topic_rule,
+            AccessRule(None, "allowed_topics"),
+            AccessRule(Action.PRODUCE, "destination_topic", is_optional=True),
+            self._redrive_source_rule,
+        )
+
+    def _add_monitoring_calls(self, service: AdminService, admission: Admission) -> None:
+        async def trace_record(
+            request: pb.TraceRecordRequest, context: RequestContext
+        ) -> pb.TraceRecordResponse:
+            response = await service.traces.trace_record(request, context)
+            redact(response, context)
+            return response
+
+        self.trace_record = admission.download(
+            "TraceRecord", trace_record, AccessRule(None), trace_rule
+        )
+        groups = service.groups
+        self.list_consumer_groups = admission.query(
+            "ListConsumerGroups", groups.list_groups, AUTHENTICATED
+        )
+        self.describe_consumer_group = admission.query(
+            "DescribeConsumerGroup", groups.describe_group, AUTHENTICATED
+        )
+        self.get_statistics = admission.query(
+            "GetStatistics", service.statistics.get_statistics, AccessRule(None, "topics")
+        )
+        self.get_statistics_history = admission.query(
+            "GetStatisticsHistory", service.history.get_statistics_history, AccessRule(None)
+        )
+        # Reasons and origins are headers of the dead letters, and therefore content.
+        self.summarize_dead_letters = admission.download(
+            "SummarizeDeadLetters",
+            service.dead_letters.summarize,
+            AccessRule(Action.CONSUME, "dead_letter_topic"),
+        )
+
+    def _add_cluster_calls(self, service: AdminService, admission: Admission) -> None:
+        query, change, operations = admission.query, admission.change, service.operations
+        self.get_cluster = query("GetCluster", service.cluster.get_cluster, _DESCRIBE_CLUSTER)
+        self.add_node = change("AddNode", operations.add_node, ADMIN_CLUSTER)
+        self.drain_node = change("DrainNode", operations.drain_node, ADMIN_CLUSTER)
+        self.remove_node = change("RemoveNode", operations.remove_node, ADMIN_CLUSTER)
+        self.delete_set_aside = change(
+            "DeleteSetAside", service.cluster.set_aside.delete_set_aside, ADMIN_CLUSTER
+        )
+        # Placement affects the load of all topics, so a topic's administrator cannot change it.
+        place = AccessRule(None), ADMIN_CLUSTER
+        self.move_replica = change("MoveReplica", operations.move_replica, *place)
+        self.transfer_leader = change("TransferLeader", service.leaders.transfer_leader, *place)
+        self.recover_partition = change("RecoverPartition", operations.recover_partition, *place)
+        self.get_operation = query(
+            "GetOperation", operations.get_operation, partial(self._operation_rule, Action.DESCRIBE)
+        )
+        self.cancel_operation = change(
+            "CancelOperation",
+            operations.cancel_operation,
+            partial(self._operation_rule, Action.ADMIN),
+        )
+        self.list_operations = query("ListOperations", operations.list_operations, AccessRule(None))
+
+    def _redrive_source_rule(
+        self, request: pb.RedriveRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        """A redrive writes to the source, and a request without one may write to any topic."""
+        if request.discard or request.dry_run or request.destination_topic:
+            return
+        is_open = request.subscription and not (request.source_topic or request.allowed_topics)
+        if is_open and not context.has(Permission(Action.ADMIN)):
+            name = request.dead_letter_topic or request.selection.dead_letter_topic
+            sources = sources_of(self._catalog, context.qualify(name))
+            if not all(map(context.may_list, sources)):  # The denial must not name such a topic.
+                who = context.principal.name
+                raise denied(f"{who} lacks the right 'produce' on a source of {name}")
+            request.allowed_topics.extend(sources)
+        if request.allowed_topics:
+            yield from AccessRule(Action.PRODUCE, "allowed_topics")(request, context)
+        else:
+            yield from _REDRIVE_SOURCE(request, context)
+
+    def _operation_rule(
+        self,
+        action: Action,
+        request: pb.GetOperationRequest | pb.CancelOperationRequest,
+        context: RequestContext,
+    ) -> Iterator[Permission]:
+        """Requires the action on the operation's topic, or on the cluster if it has none."""
+        operation = self._catalog.operation(request.operation_id)
+        on_topic = Permission(action, (operation.owner_name or None) if operation else None)
+        # A denial names the cluster, so that it does not reveal the topic.
+        yield on_topic if context.has(on_topic) else Permission(action)
+
+
+def _redrive_topic_rule(
+    request: pb.RedriveRequest, context: RequestContext
+) -> Iterator[Permission]:
+    """A request with a selection names its dead-letter topic there."""
+    prefix = "selection." if request.HasField("selection") else ""
+    yield from AccessRule(Action.ADMIN, prefix + "dead_letter_topic")(request, context)
+
+
+def _alter_topic_rule(
+    request: pb.AlterTopicRequest, context: RequestContext
+) -> Iterator[Permission]:
+    changed = {field.name for field, _ in request.config.ListFields()}
+    only_grows = changed.union(request.update_mask.paths) == {"partitions"}
+    return AccessRule(Action.ALTER if only_grows else Action.ADMIN, "name")(request, context)

@@ -1,0 +1,164 @@
+"""Merges the samples of all leaders into statistics per topic and subscription."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from node.api.admin.dead_letter_census import DeadLetterCensus
+from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.subscription_settings import queue_settings
+from node.v1 import monitoring_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+ITEMS_PER_TURN = 200
+
+_TOPIC_SUMS = ("under_replicated_partitions", "record_count", "stored_bytes", "appended_records")
+_MAXIMA = ("oldest_unsettled_ms", "consumers")
+
+
+@dataclass(slots=True)
+class ClusterSample:
+    """Lists all topics and subscriptions, those with problems first.
+
+    `cost` is the number of partitions, topics and places that the nodes have visited for it.
+    """
+
+    topics: list[pb.TopicStatistics] = field(default_factory=list)
+    subscriptions: list[pb.SubscriptionStatistics] = field(default_factory=list)
+    totals: pb.StatisticsTotals = field(default_factory=pb.StatisticsTotals)
+    cost: int = 0
+
+
+async def merge_samples(
+    router: PartitionRouter, samples: Iterable[own.LeaderSample]
+) -> ClusterSample:
+    """Returns an entry for everything in the catalog, whether or not a leader reported it."""
+    shares: dict[int, list[own.TopicShare]] = {}
+    for sample in samples:
+        for share in sample.topics:
+            shares.setdefault(share.number, []).append(share)
+        await asyncio.sleep(0)
+    merged, steps = ClusterSample(), 0
+    census = DeadLetterCensus(router.catalog)
+    for topic in list(router.catalog.topics()):
+        own_shares = shares.get(topic.number, [])
+        merged.topics.append(_topic(router, topic, own_shares))
+        parts: dict[int, list[tuple[int, own.SubscriptionShare]]] = {}
+        for share in own_shares:
+            for part in share.subscriptions:
+                parts.setdefault(part.number, []).append((len(share.partitions), part))
+        rows = router.catalog.subscriptions_of(topic.number)
+        merged.cost += (1 + topic.partitions) * (1 + len(rows))
+        for row in (None, *rows):
+            if row is not None:
+                merged.subscriptions.append(_subscription(topic, row, parts.get(row.number, [])))
+                await census.add_source(row, merged.subscriptions[-1])
+            steps += 1
+            if steps % ITEMS_PER_TURN == 0:
+                await asyncio.sleep(0)
+    for one in merged.topics:
+        census.classify(one)
+    await asyncio.sleep(0)
+    targets = {one.name for one in merged.topics if one.is_dead_letter_topic}
+    for number, subscription in enumerate(merged.subscriptions if targets else (), start=1):
+        subscription.is_dead_letter_queue = subscription.topic in targets
+        if number % (10 * ITEMS_PER_TURN) == 0:
+            await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    merged.topics.sort(key=_topic_rank)
+    await asyncio.sleep(0)
+    merged.subscriptions.sort(key=_subscription_rank)
+    merged.totals = await totals_of(merged.topics, merged.subscriptions)
+    return merged
+
+
+async def totals_of(
+    topics: Sequence[pb.TopicStatistics], subscriptions: Sequence[pb.SubscriptionStatistics]
+) -> pb.StatisticsTotals:
+    """Adds up the given entries."""
+    totals = pb.StatisticsTotals(topics=len(topics), subscriptions=len(subscriptions))
+    for number, topic in enumerate(topics, start=1):
+        totals.partitions += topic.partitions
+        totals.unreported_partitions += topic.partitions - topic.reported_partitions
+        totals.leaderless_partitions += topic.leaderless_partitions
+        totals.under_replicated_partitions += topic.under_replicated_partitions
+        totals.stored_bytes += topic.stored_bytes
+        totals.dead_letter_records += topic.dead_letter_records * topic.is_dead_letter_topic
+        if number % ITEMS_PER_TURN == 0:
+            await asyncio.sleep(0)
+    for number, subscription in enumerate(subscriptions, start=1):
+        totals.backlog_records += subscription.backlog_records
+        totals.leased_records += subscription.leased_records
+        totals.failing_records += subscription.failing_records
+        if number % ITEMS_PER_TURN == 0:
+            await asyncio.sleep(0)
+    return totals
+
+
+def _topic(
+    router: PartitionRouter, topic: Topic, shares: Sequence[own.TopicShare]
+) -> pb.TopicStatistics:
+    reported = {partition for share in shares for partition in share.partitions}
+    leaderless = sum(
+        partition not in reported and not router.reaches_leader(group_id)
+        for partition, group_id in enumerate(topic.group_ids)
+    )
+    merged = pb.TopicStatistics(
+        name=topic.name,
+        partitions=topic.partitions,
+        reported_partitions=len(reported),
+        leaderless_partitions=leaderless,
+    )
+    for name in _TOPIC_SUMS:
+        setattr(merged, name, sum(getattr(share.sums, name) for share in shares))
+    if held_back := [share.sums for share in shares if share.sums.withheld_records]:
+        merged.withheld_records = sum(one.withheld_records for one in held_back)
+        oldest = max(held_back, key=lambda one: one.blocking_transaction.age_ms)
+        merged.blocking_transaction.CopyFrom(oldest.blocking_transaction)
+    merged.dead_letter_records = merged.record_count - sum(one.settled_records for one in shares)
+    return merged
+
+
+def _subscription(
+    topic: Topic, row: Subscription, parts: Sequence[tuple[int, own.SubscriptionShare]]
+) -> pb.SubscriptionStatistics:
+    merged = pb.SubscriptionStatistics(
+        topic=topic.name,
+        name=row.name,
+        kind=pb.SubscriptionKind.Name(row.kind),
+        is_partial=sum(partitions for partitions, _ in parts) < topic.partitions,
+        is_unknown=not any(partitions for partitions, _ in parts),
+    )
+    for _, part in parts:
+        for descriptor, value in part.sums.ListFields():
+            known = getattr(merged, descriptor.name)
+            total = max(known, value) if descriptor.name in _MAXIMA else known + value
+            setattr(merged, descriptor.name, total)
+    if row.kind is SubscriptionKind.STREAM:
+        merged.consumers = len({owner for _, part in parts for owner in part.owners})
+        return merged
+    settings = queue_settings(row.settings)
+    if settings.dead_letter_topic:
+        merged.dead_letter_topic = full_name(settings.dead_letter_topic)
+    if settings.delay_ms is not None and not (merged.consumers or merged.polled_partitions):
+        merged.delayed_records = merged.backlog_records  # They wait for their time to expire.
+    return merged
+
+
+def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, int, bool, int, str]:
+    return (
+        -topic.leaderless_partitions,
+        -topic.under_replicated_partitions,
+        -(topic.blocking_transaction.age_ms // 60_000),
+        not (topic.is_dead_letter_topic and topic.dead_letter_records),
+        -topic.stored_bytes,
+        topic.name,
+    )
+
+
+def _subscription_rank(one: pb.SubscriptionStatistics) -> tuple[int, int, str, str]:
+    troubled = one.failing_records + one.dead_lettering_records
+    return -troubled, -one.backlog_records, one.topic, one.name

@@ -1,0 +1,168 @@
+"""Records what a client does through one connection. The broker API updates it once per batch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING
+
+from node.base.records.sparse import is_dense, places_of
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.receipts import subscription_of
+from node.store.metadata.topics.names import NAME_BYTES_MAX
+from node.v1 import wire_pb2 as wire
+
+if TYPE_CHECKING:  # Commands import RequestContext, and must not load the broker for it.
+    from node.delivery.consumer_stream import SessionRequest
+    from node.delivery.queue.session.session import ConsumeSession
+
+# A connection remembers this many of the sources that it polls, of its groups, and of its pulls.
+REMEMBERED_MAX = 100
+POLLER_LISTED_S = 60.0
+
+
+@dataclass(slots=True, eq=False)
+class PolledSource:
+    """Represents a subscription that a client pulls from, or without one a topic that it reads.
+
+    A `with` block marks a call that is in progress.
+    """
+
+    topic: str
+    subscription: str
+    used_at: float = 0.0
+    calls: int = 0
+
+    def __enter__(self) -> PolledSource:
+        self.calls += 1
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self.calls -= 1
+        is_refused = isinstance(error, RequestRefused)  # Its names may not exist.
+        self.used_at = -inf if is_refused else asyncio.get_running_loop().time()
+
+
+@dataclass(slots=True, eq=False)
+class PulledLease:
+    """Names the lease of one pull. Any connection may settle it, so only its leader knows whether
+    it still exists. `held` is the leader's last answer."""
+
+    source: PolledSource
+    subscription_id: str
+    partition: int
+    lease_id: int
+    held: int
+
+
+@dataclass(slots=True, eq=False)
+class OpenStream:
+    """Describes a Consume stream. `queue` is None if its subscription is of kind STREAM.
+
+    Leaders do not report each lease to the serving node, so `held` is their last answer. It was
+    given when the connection had delivered `counted_at` messages.
+    """
+
+    request: SessionRequest
+    queue: ConsumeSession | None
+    held: int = 0
+    counted_at: int = -1
+
+
+class ClientActivity:
+    """Belongs to one connection, and reaches the API in the context of each of its calls."""
+
+    __slots__ = (
+        "delivered",
+        "groups",
+        "is_closed",
+        "leases",
+        "library",
+        "name",
+        "published",
+        "received_bytes",
+        "sent_bytes",
+        "sources",
+        "streams",
+        "user",
+    )
+
+    def __init__(self) -> None:
+        self.user = self.name = self.library = ""
+        self.is_closed = False  # Only the Redis adapter needs and sets this.
+        self.published = self.delivered = 0
+        self.received_bytes = self.sent_bytes = 0
+        self.streams: dict[OpenStream, None] = {}
+        self.groups: dict[str, str] = {}  # The values are member ids.
+        self.sources: dict[tuple[str, str], PolledSource] = {}  # least recently used first
+        self.leases: deque[PulledLease] | None = None  # An empty deque takes 760 bytes.
+
+    def sent(self, delivery: wire.Delivery) -> None:
+        batch = delivery.batch  # Each access copies it.
+        self.sent_bytes += len(batch)
+        if ranges := delivery.ranges:
+            for leased in ranges:
+                self.delivered += leased.last - leased.first + 1
+        elif batch:
+            span = delivery.next_offset - delivery.base_offset
+            self.delivered += span if is_dense(batch, span) else len(places_of(batch))
+
+    def stored(self, response: wire.ProduceResponse) -> None:
+        self.published += response.record_count
+
+    @contextmanager
+    def streaming(self, request: SessionRequest, queue: ConsumeSession | None) -> Iterator[None]:
+        self.name = request.consumer.consumer_name or self.name
+        stream = OpenStream(request, queue)
+        self.streams[stream] = None
+        try:
+            yield
+        finally:
+            del self.streams[stream]
+
+    def poll(self, topic: str, subscription: str = "") -> PolledSource:
+        """The names have not been validated yet."""
+        key = topic, subscription = topic[:NAME_BYTES_MAX], subscription[:NAME_BYTES_MAX]
+        source = self.sources.pop(key, None) or PolledSource(topic, subscription)
+        source.used_at = asyncio.get_running_loop().time()
+        self.sources[key] = source
+        if len(self.sources) > REMEMBERED_MAX:
+            del self.sources[next(iter(self.sources))]
+        return source
+
+    def pulled(self, source: PolledSource, delivery: wire.Delivery) -> None:
+        self.sent(delivery)
+        if not (count := len(delivery.receipts)):
+            return
+        if self.leases is None:
+            self.leases = deque(maxlen=REMEMBERED_MAX)
+        subscription_id = subscription_of(delivery.receipts[0], "receipts")
+        self.leases.append(
+            PulledLease(source, subscription_id, delivery.partition, delivery.lease_id, count)
+        )
+
+    def joined(self, group: str, member_id: str) -> None:
+        is_valid = 0 < len(group.encode(errors="replace")) <= NAME_BYTES_MAX
+        if is_valid and (group in self.groups or len(self.groups) < REMEMBERED_MAX):
+            self.groups[group] = member_id[:NAME_BYTES_MAX]
+
+    def held_leases(self) -> list[PulledLease]:
+        """Returns each lease once, although a repeated pull has received it again."""
+        held = (one for one in self.leases or () if one.held)
+        return list(
+            {(one.subscription_id, one.partition, one.lease_id): one for one in held}.values()
+        )
+
+    def current_sources(self) -> Iterator[tuple[PolledSource, int]]:
+        """Yields the sources that are in use, each with the messages that it holds."""
+        held = dict.fromkeys(self.sources.values(), 0)
+        for lease in self.held_leases():
+            held[lease.source] = held.get(lease.source, 0) + lease.held
+        since = asyncio.get_running_loop().time() - POLLER_LISTED_S
+        for source, count in held.items():
+            if count or source.calls or source.used_at > since:
+                yield source, count

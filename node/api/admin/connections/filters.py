@@ -1,0 +1,119 @@
+"""Validates a ConnectionFilter, and applies it to connections and consumers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+
+from node.api.admin.connections.model import PROTOCOLS, ConsumerState, LiveConnection
+from node.base.rpc.errors import bad_request
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.group_records import active_group
+from node.store.metadata.partition_router import full_name
+from quorumq.v1 import connections_pb2 as pb
+
+FILTER_LENGTH_MAX = 1_000
+
+
+class Selection:
+    """Holds a valid filter. The constructor raises RequestRefused."""
+
+    def __init__(self, wanted: pb.ConnectionFilter, catalog: TopicCatalog) -> None:
+        for field, value in wanted.ListFields():
+            if isinstance(value, str) and len(value) > FILTER_LENGTH_MAX:
+                text = f"has more than {FILTER_LENGTH_MAX} characters"
+                raise bad_request(f"filter.{field.name}", text)
+        if wanted.protocol and wanted.protocol not in PROTOCOLS:
+            text = f"{wanted.protocol!r} is not one of {', '.join(PROTOCOLS)}"
+            raise bad_request("filter.protocol", text)
+        if wanted.subscription and not wanted.topic:
+            raise bad_request("filter.subscription", "needs a topic")
+        self._wanted = wanted
+        self._catalog = catalog
+        self._topic = full_name(wanted.topic) if wanted.topic else ""
+        self._text = wanted.text.casefold()
+        self._network, self._port = _parsed_address(wanted.address)
+        self._hosts: dict[str, bool] = {}
+        self._names_source = bool(wanted.queue or wanted.topic or wanted.group)
+
+    def admits(self, connection_id: str, connection: LiveConnection) -> bool:
+        """Applies the fields that concern the connection alone."""
+        wanted = self._wanted
+        return (
+            wanted.protocol in ("", connection.protocol)
+            and wanted.connection_id in ("", connection_id)
+            and (not wanted.user or wanted.user == connection.user)
+            and (self._network is None or self._has_address(*connection.peer))
+        )
+
+    def matches(
+        self, connection_id: str, connection: LiveConnection, consumers: Iterable[ConsumerState]
+    ) -> bool:
+        """Applies the other fields. It iterates over the consumers only if they matter."""
+        has_text = self.has_text(connection_id, connection)
+        namespace = self._wanted.namespace
+        if has_text and not self._names_source and namespace in ("", connection.namespace):
+            return True
+        return any(self.matches_consumer(consumer, has_text) for consumer in consumers)
+
+    def has_text(self, connection_id: str, connection: LiveConnection) -> bool:
+        if not self._text:
+            return True
+        done, address = connection.activity, address_text(*connection.peer)
+        return self._occurs_in(connection_id, address, connection.user, done.name, done.library)
+
+    def matches_consumer(self, one: ConsumerState, connection_has_text: bool) -> bool:
+        wanted = self._wanted
+        return (
+            wanted.namespace in ("", one.namespace)
+            and wanted.queue in ("", one.queue)
+            and wanted.group in ("", one.group)
+            and wanted.subscription in ("", one.subscription)
+            and (self._topic in ("", one.topic) or self._is_group_of_topic(one))
+            and (
+                connection_has_text
+                or self._occurs_in(one.name, one.queue, one.group, one.topic, one.subscription)
+            )
+        )
+
+    def _is_group_of_topic(self, one: ConsumerState) -> bool:
+        """A queue or a Redis group may have the name of a Kafka group that reads other topics."""
+        if not one.group or (topic := self._catalog.topic_by_name(self._topic)) is None:
+            return False
+        row = self._catalog.subscription_by_name(topic.number, one.subscription)
+        return row is not None and active_group(self._catalog, topic, row) is not None
+
+    def _occurs_in(self, *names: str) -> bool:
+        return self._text in "\0".join(names).casefold()
+
+    def _has_address(self, host: str, port: int) -> bool:
+        if (is_within := self._hosts.get(host)) is None:
+            address, network = _ip_of(host), self._network
+            is_within = address is not None and network is not None and address in network
+            self._hosts[host] = is_within
+        return is_within and self._port in (None, port)
+
+
+def address_text(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _ip_of(host: str) -> IPv4Address | IPv6Address | None:
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return None
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+
+
+def _parsed_address(text: str) -> tuple[IPv4Network | IPv6Network | None, int | None]:
+    if not text:
+        return None, None
+    host, _, port = text.rpartition(":")
+    has_port = port.isdecimal() and (host.endswith("]") or (bool(host) and ":" not in host))
+    try:
+        network = ip_network((host if has_port else text).strip("[]"), strict=False)
+    except ValueError:
+        problem = f"{text!r} is not an IP address, an address with a port, or a network"
+        raise bad_request("filter.address", problem) from None
+    return network, int(port) if has_port else None

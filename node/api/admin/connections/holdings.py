@@ -1,0 +1,155 @@
+"""Counts and returns what connections hold at the leaders of partitions and groups."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+
+from node.api.admin.connections.activity import ClientActivity, OpenStream, PulledLease
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all, ask_each
+from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.delivery.consumer_stream import SessionRequest
+from node.delivery.kafka_groups.locator import CoordinatorLocator
+from node.delivery.subscriptions.consumer_views import ConsumerViews
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.names import escape
+from node.v1 import consume_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+_COUNT_S = 0.5
+_CONNECTIONS_PER_TURN = 250
+_GONE = ("SESSION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND")
+
+_Place = tuple[str, int]  # a subscription id and a partition
+Step = Callable[[], Awaitable[object]]
+
+
+class Holdings:
+    """Works on the leases, sessions and group memberships that a `ClientActivity` names."""
+
+    def __init__(
+        self, router: PartitionRouter, views: ConsumerViews, groups: CoordinatorLocator
+    ) -> None:
+        self._router = router
+        self._views = views
+        self._groups = groups
+
+    async def count(self, clients: Iterable[ClientActivity]) -> None:
+        """Updates `held` of leases and streams. Those whose leader is slow keep their last count.
+
+        Nothing is asked about a client that held nothing and has received nothing since.
+        """
+        places: dict[_Place, list[PulledLease]] = {}
+        streams: dict[str, dict[OpenStream, int]] = {}  # by subscription id
+        for number, client in enumerate((one for one in clients if one.leases or one.streams), 1):
+            _group(client.leases or (), places)
+            for one in client.streams:
+                if one.queue is not None and (one.held or one.counted_at != client.delivered):
+                    subscription_id = one.request.subscription.subscription_id
+                    streams.setdefault(subscription_id, {})[one] = client.delivered
+            if number % _CONNECTIONS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        deadline = Deadline(_COUNT_S)
+        steps: list[Step] = [partial(self._count_streams, *it, deadline) for it in streams.items()]
+        await self.run(
+            steps + [partial(self._count_leases, *it, deadline) for it in places.items()]
+        )
+
+    def session_steps(self, client: ClientActivity, why: str, deadline: Deadline) -> list[Step]:
+        """Returns the steps that end the client's sessions, which tells its consumers `why`."""
+        return [
+            partial(self._kick, stream.request, group_id, why, deadline)
+            for stream in client.streams
+            for group_id in self._group_ids(stream.request.subscription.subscription_id)
+        ]
+
+    def release_steps(self, client: ClientActivity, deadline: Deadline) -> list[Step]:
+        """Returns the steps that free the client's pulled messages and its Kafka partitions."""
+        places: dict[_Place, list[PulledLease]] = {}
+        _group(client.leases or (), places)
+        steps: list[Step] = [partial(self._release, *item, deadline) for item in places.items()]
+        remove = self._groups.remove_member
+        steps += [partial(remove, escape(name), member) for name, member in client.groups.items()]
+        return steps
+
+    async def run(self, steps: list[Step]) -> list[RequestRefused]:
+        """Returns the refusals, except those for something that no longer exists."""
+        answers = await ask_all(steps, lambda step: step())
+        return [
+            one for one in answers if isinstance(one, RequestRefused) and one.reason not in _GONE
+        ]
+
+    def _group_ids(self, subscription_id: str) -> list[int]:
+        row = self._router.catalog.subscription_by_id(subscription_id)
+        topic = None if row is None else self._router.catalog.topic(row.topic)
+        return [] if topic is None else list(topic.group_ids)
+
+    async def _count_streams(
+        self, subscription_id: str, streams: dict[OpenStream, int], deadline: Deadline
+    ) -> None:
+        session_ids = [one.request.consumer.session_id for one in streams]
+        held: Counter[str] = Counter()
+
+        async def ask(group_id: int) -> None:
+            after, last = min(session_ids)[:-1], max(session_ids)
+            while after < last:
+                request = pb.ListSessionsRequest(
+                    subscription=subscription_id, page_size=PAGE_SIZE_MAX, page_token=after
+                )
+                answer = await self._router.ask(group_id, self._views.sessions, request, deadline)
+                held.update({one.session_id: one.leased_records for one in answer.sessions})
+                is_full = len(answer.sessions) == PAGE_SIZE_MAX
+                after = answer.sessions[-1].session_id if is_full else last
+
+        if deadline.left_s():
+            await ask_each(self._group_ids(subscription_id), ask)
+            for one, delivered in streams.items():
+                one.held, one.counted_at = held[one.request.consumer.session_id], delivered
+
+    async def _count_leases(
+        self, place: _Place, leases: list[PulledLease], deadline: Deadline
+    ) -> None:
+        subscription_id, partition = place
+        group_ids = self._group_ids(subscription_id)[partition : partition + 1]
+        after, last = min(one.lease_id for one in leases) - 1, max(one.lease_id for one in leases)
+        held: dict[int, int] = {}
+        while group_ids and after < last:
+            if not deadline.left_s():
+                return
+            request = pb.ListLeasesRequest(
+                subscription=subscription_id, page_size=PAGE_SIZE_MAX, page_token=str(after)
+            )
+            answer = await self._router.ask(group_ids[0], self._views.leases, request, deadline)
+            for lease in answer.leases:
+                held[lease.lease_id] = sum(one.last - one.first + 1 for one in lease.ranges)
+            after = int(answer.next_page_token or last)
+        for one in leases:
+            one.held = held.get(one.lease_id, 0)
+
+    async def _release(self, place: _Place, leases: list[PulledLease], deadline: Deadline) -> None:
+        subscription_id, partition = place
+        request = pb.ReleaseLeasesRequest(subscription=subscription_id)
+        for one in leases:
+            request.leases.add(partition=partition, lease_id=one.lease_id)
+        for group_id in self._group_ids(subscription_id)[partition : partition + 1]:
+            await self._router.ask(group_id, self._views.release, request, deadline)
+
+    async def _kick(
+        self, session: SessionRequest, group_id: int, why: str, deadline: Deadline
+    ) -> None:
+        request = own.KickRequest(
+            subscription_id=session.subscription.subscription_id,
+            session_id=session.consumer.session_id,
+            message=why,
+        )
+        await self._router.ask(group_id, self._views.kick, request, deadline)
+
+
+def _group(leases: Iterable[PulledLease], places: dict[_Place, list[PulledLease]]) -> None:
+    for lease in leases:
+        if lease.held:
+            places.setdefault((lease.subscription_id, lease.partition), []).append(lease)

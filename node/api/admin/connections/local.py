@@ -1,0 +1,201 @@
+"""Answers for the connections of this node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import fields
+from functools import cache
+from heapq import nsmallest
+from itertools import islice
+
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.api.admin.connections.filters import Selection, address_text
+from node.api.admin.connections.holdings import Holdings
+from node.api.admin.connections.model import (
+    ConnectionTable,
+    ConsumerState,
+    LiveConnection,
+    client_text,
+)
+from node.base.rpc.call import Deadline
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.workers import worker_of
+from node.v1 import connections_pb2 as own
+from quorumq.v1 import connections_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+DESCRIBED_CONSUMERS_MAX = 1_000
+CLOSE_S = 5.0
+_SOURCES_MAX = 5
+_ITEMS_PER_TURN = 250
+_CONSUMER_FIELDS = [field.name for field in fields(ConsumerState)]
+
+# This returns the name of the queue that a topic and a subscription form, or an empty string.
+QueueNamer = Callable[[str, str], str]
+# Lists are ordered by negated held messages or 0, node, connection, and place in the connection.
+SortKey = tuple[int, ...]
+_Listed = tuple[SortKey, int, LiveConnection, ConsumerState | None]
+
+
+class LocalConnections:
+    """Lists in steps, so that thousands of connections do not stall the node."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        table: ConnectionTable,
+        holdings: Holdings,
+        *,
+        queue_name: QueueNamer,
+        started_at_ms: int,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._table = table
+        self._holdings = holdings
+        self._queue_name = queue_name
+        self._tasks = tasks
+        # The start time keeps an id from naming another connection after a restart.
+        self._prefix = f"{router.node_id}-{started_at_ms % (1 << 24):06x}-"
+
+    def find(self, connection_id: str) -> tuple[int, LiveConnection] | None:
+        number = connection_id.removeprefix(self._prefix)
+        if number == connection_id or not number.isdecimal():
+            return None
+        connection = self._table.snapshot().get(int(number))
+        return None if connection is None else (int(number), connection)
+
+    async def page(self, query: own.ConnectionQuery) -> own.ConnectionPage:
+        selection, names = Selection(query.filter, self._router.catalog), cache(self._queue_name)
+        await self._table.refresh()
+        admitted = [
+            (number, one)
+            for number, one in self._table.snapshot().items()
+            if selection.admits(f"{self._prefix}{number}", one)
+        ]
+        await self._holdings.count(one.activity for _, one in admitted)
+        found = [item async for item in self._matches(query, selection, admitted, names)]
+        after = tuple(query.after)
+        later = (item for item in found if item[0] > after)
+        page, infos = own.ConnectionPage(total=len(found)), {}
+        for key, number, one, consumer in nsmallest(query.count, later, key=lambda item: item[0]):
+            if number not in infos:
+                infos[number] = self._info(number, one, names)
+            if consumer is None:
+                page.items.add(key=key, connection=infos[number])
+            else:
+                page.items.add(key=key, consumer=_consumer_info(consumer, infos[number]))
+            if len(page.items) % _ITEMS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        return page
+
+    async def describe(
+        self, request: pb.DescribeConnectionRequest
+    ) -> pb.DescribeConnectionResponse:
+        """Returns an empty response if the connection is not open."""
+        await self._table.refresh()
+        if (found := self.find(request.connection_id)) is None:
+            return pb.DescribeConnectionResponse()
+        (number, one), names = found, cache(self._queue_name)
+        await self._holdings.count([one.activity])
+        consumers = islice(_consumers_of(one, names), DESCRIBED_CONSUMERS_MAX)
+        return pb.DescribeConnectionResponse(
+            connection=self._info(number, one, names),
+            channels=one.channels(),
+            consumers=[_consumer_info(consumer, None) for consumer in consumers],
+        )
+
+    async def close(self, request: own.ConnectionEviction) -> own.ConnectionEvicted:
+        """Completes even if the operator stops waiting."""
+        try:
+            return await asyncio.shield(self._tasks.start(self._close(request), name="eviction"))
+        except TaskGroupClosing:  # The node is closing all connections.
+            return own.ConnectionEvicted()
+
+    async def _close(self, request: own.ConnectionEviction) -> own.ConnectionEvicted:
+        await self._table.refresh()
+        if (found := self.find(request.connection_id)) is None:
+            return own.ConnectionEvicted()
+        (number, one), holdings, deadline = found, self._holdings, Deadline(CLOSE_S)
+        await holdings.count([one.activity])
+        info = self._info(number, one, self._queue_name)
+        what = f"{one.protocol} connection {info.connection_id} from {address_text(*one.peer)}"
+        logger.info("%r closes the %s of user %r: %r", request.by, what, info.user, request.why)
+        # A session ends first, because its stream carries the reason. Pulled messages return
+        # last, because a poll that waits on this connection would receive them again.
+        refusals = await holdings.run(holdings.session_steps(one.activity, request.why, deadline))
+        await one.evict(request.why)
+        refusals += await holdings.run(holdings.release_steps(one.activity, deadline))
+        problem = refusals[0].error.message if refusals else ""
+        return own.ConnectionEvicted(connection=info, problem=problem)
+
+    async def _matches(
+        self,
+        query: own.ConnectionQuery,
+        selection: Selection,
+        admitted: list[tuple[int, LiveConnection]],
+        names: QueueNamer,
+    ) -> AsyncIterator[_Listed]:
+        node_id, work = self._router.node_id, 0
+        lists_consumers, most_held_first = query.lists_consumers, query.most_held_first
+        for number, one in admitted:
+            connection_id, consumers = f"{self._prefix}{number}", _consumers_of(one, names)
+            if lists_consumers:
+                has_text = selection.has_text(connection_id, one)
+                for place, consumer in enumerate(consumers):
+                    work += 1
+                    if selection.matches_consumer(consumer, has_text):
+                        yield (0, node_id, number, place), number, one, consumer
+            elif selection.matches(connection_id, one, consumers):
+                rank = -one.held_messages() if most_held_first else 0
+                yield (rank, node_id, number, 0), number, one, None
+            if (work := work + 1) >= _ITEMS_PER_TURN:
+                work = 0
+                await asyncio.sleep(0)
+
+    def _info(self, number: int, one: LiveConnection, names: QueueNamer) -> pb.ConnectionInfo:
+        consumers = list(_consumers_of(one, names))
+        totals = {name: int(count) for name, count in one.traffic()._asdict().items()}
+        info = pb.ConnectionInfo(
+            connection_id=f"{self._prefix}{number}",
+            node_id=self._router.catalog.machine_of(self._router.node_id),
+            worker=worker_of(self._router.catalog, self._router.node_id),
+            protocol=one.protocol,
+            host=one.peer[0],
+            port=one.peer[1],
+            user=client_text(one.user),
+            client_name=client_text(one.activity.name),
+            client_library=client_text(one.activity.library),
+            connected_at_ms=one.since_ms,
+            state="running",
+            namespace=one.namespace,
+            consumer_count=len(consumers),
+            sources=islice(dict.fromkeys(map(_source_name, consumers)), _SOURCES_MAX),
+            held_messages=one.held_messages(),
+            totals=pb.ConnectionTraffic(**totals),
+            rates=pb.ConnectionRates(**self._table.rates(number)._asdict()),
+        )
+        one.add_details(info)
+        return info
+
+
+def _consumers_of(connection: LiveConnection, names: QueueNamer) -> Iterator[ConsumerState]:
+    for one in connection.consumers():
+        if one.topic and one.subscription and not one.queue:
+            one.queue = names(one.topic, one.subscription)
+        yield one
+
+
+def _source_name(one: ConsumerState) -> str:
+    topic = one.topic.removeprefix("default/")
+    native = f"{topic}: {one.subscription}" if one.subscription else topic
+    return client_text(one.queue or one.group or native)
+
+
+def _consumer_info(one: ConsumerState, connection: pb.ConnectionInfo | None) -> pb.ConsumerInfo:
+    values = {name: getattr(one, name) for name in _CONSUMER_FIELDS}
+    values["name"], values["selector"] = client_text(one.name), client_text(one.selector)
+    return pb.ConsumerInfo(**values, connection=connection)

@@ -1,0 +1,186 @@
+"""Implements the calls of connections.proto, by asking the nodes that hold the connections."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from cluster.api import Cluster, PeerError, PeerMethod, peer_method
+from cluster.worker_names import name_workers
+from node.api.admin.connections.activity import ClientActivity
+from node.api.admin.connections.filters import Selection
+from node.api.admin.connections.local import CLOSE_S, LocalConnections
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.fan_out import ask_each
+from node.base.rpc.paging import after_of, page_size, token_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.workers import by_node, worker_of
+from node.v1 import connections_pb2 as own
+from quorumq.v1 import connections_pb2 as pb
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+REASON_BYTES_MAX = 200
+_ANSWER_S = 3.0
+_PAGE = peer_method("connections.page", own.ConnectionQuery, own.ConnectionPage)
+_DESCRIBE = peer_method(
+    "connections.describe", pb.DescribeConnectionRequest, pb.DescribeConnectionResponse
+)
+_CLOSE = peer_method("connections.close", own.ConnectionEviction, own.ConnectionEvicted)
+_ID = re.compile(r"([0-9]{1,19})-[0-9a-f]{6}-[0-9]{1,18}")
+_KEY = re.compile(r"-?[0-9]{1,18}(?: [0-9]{1,18}){3}")
+_OLDER = "runs an older version that cannot list connections"
+
+
+class AdminConnections:
+    """Needs no controller and no partition leader to list. The methods raise RequestRefused."""
+
+    def __init__(self, cluster: Cluster, catalog: TopicCatalog, local: LocalConnections) -> None:
+        self._cluster = cluster
+        self._catalog = catalog
+        self._local = local
+        cluster.calls.serve(_PAGE, local.page)
+        cluster.calls.serve(_DESCRIBE, local.describe)
+        cluster.calls.serve(_CLOSE, local.close)
+
+    async def list_connections(
+        self, request: pb.ListConnectionsRequest
+    ) -> pb.ListConnectionsResponse:
+        response = pb.ListConnectionsResponse()
+        query = own.ConnectionQuery(most_held_first=request.most_held_first)
+        items = await self._list(request, query, response)
+        response.connections.extend(item.connection for item in items)
+        return response
+
+    async def list_consumers(self, request: pb.ListConsumersRequest) -> pb.ListConsumersResponse:
+        response = pb.ListConsumersResponse()
+        items = await self._list(request, own.ConnectionQuery(lists_consumers=True), response)
+        response.consumers.extend(item.consumer for item in items)
+        return response
+
+    async def describe(
+        self, request: pb.DescribeConnectionRequest
+    ) -> pb.DescribeConnectionResponse:
+        node_id = self._node_of(request.connection_id)
+        try:
+            response = await self._ask(node_id, _DESCRIBE, self._local.describe, request, _ANSWER_S)
+        except PeerError as error:
+            raise _failure(
+                request.connection_id, self._catalog.machine_of(node_id), error, "NO_LEADER"
+            ) from error
+        if not response.HasField("connection"):
+            raise no_connection(request.connection_id)
+        return response
+
+    async def close(
+        self, request: pb.CloseConnectionRequest, *, by: str, through: ClientActivity
+    ) -> pb.CloseConnectionResponse:
+        """`by` names the operator in the log, and `through` is the operator's own connection."""
+        connection_id, reason = request.connection_id, request.reason
+        if len(reason.encode()) > REASON_BYTES_MAX:
+            raise bad_request("reason", f"is longer than {REASON_BYTES_MAX} bytes")
+        node_id = self._node_of(connection_id)
+        if (found := self._local.find(connection_id)) and found[1].activity is through:
+            raise bad_request("connection_id", "names the connection on which this request arrived")
+        why = f"closed by an operator: {reason}" if reason else "closed by an operator"
+        eviction = own.ConnectionEviction(connection_id=connection_id, why=why, by=by)
+        try:
+            closed = await self._ask(node_id, _CLOSE, self._local.close, eviction, CLOSE_S + 3)
+        except PeerError as error:
+            raise _failure(
+                connection_id, self._catalog.machine_of(node_id), error, "OUTCOME_UNKNOWN"
+            ) from error
+        if not closed.HasField("connection"):
+            raise no_connection(connection_id)
+        if closed.problem:
+            text = "the connection is closed, but what it held may stay so until it times out"
+            raise RequestRefused("OUTCOME_UNKNOWN", f"{text}: {closed.problem}")
+        return pb.CloseConnectionResponse(connection=closed.connection)
+
+    async def _list(
+        self,
+        request: pb.ListConnectionsRequest | pb.ListConsumersRequest,
+        query: own.ConnectionQuery,
+        response: pb.ListConnectionsResponse | pb.ListConsumersResponse,
+    ) -> list[own.ConnectionPageItem]:
+        """Returns the items of a page, and sets the other fields of the response."""
+        Selection(request.filter, self._catalog)  # A bad filter fails here and not on each node.
+        size = page_size(request.page_size)
+        if (after := after_of(request.page_token)) is not None:
+            if not _KEY.fullmatch(after):
+                raise bad_request("page_token", "is no token of this list")
+            query.after.extend(map(int, after.split()))
+        query.filter.CopyFrom(request.filter)
+        query.count = size + 1  # The additional item shows that there is another page.
+        node_ids = sorted(member.node_id for member in self._catalog.members())
+        if wanted := request.filter.node_id:
+            node_ids = [one for one in node_ids if self._catalog.machine_of(one) == wanted]
+            if not node_ids:
+                raise RequestRefused("NODE_NOT_FOUND", f"there is no node {wanted}")
+        items: list[own.ConnectionPageItem] = []
+        unlisted: list[pb.UnlistedNode] = []
+        for answer in await ask_each(node_ids, lambda node_id: self._page(node_id, query)):
+            if isinstance(answer, pb.UnlistedNode):
+                unlisted.append(answer)
+            else:
+                response.total += answer.total
+                items += answer.items
+        for node_id, workers in by_node(self._catalog, unlisted).items():
+            response.unlisted_nodes.append(self._unlisted(node_id, workers))
+        items.sort(key=lambda item: tuple(item.key))
+        if len(items) > size:
+            response.next_page_token = token_of(" ".join(map(str, items[size - 1].key)))
+        return items[:size]
+
+    def _unlisted(self, node_id: int, workers: list[pb.UnlistedNode]) -> pb.UnlistedNode:
+        """Names the node once, and its missing workers if others have answered."""
+        if len(workers) >= len(self._catalog.workers_of(node_id)):
+            return workers[0]
+        whys = (f"worker {worker_of(self._catalog, w.node_id)}: {w.message}" for w in workers)
+        return pb.UnlistedNode(node_id=node_id, message="; ".join(whys))
+
+    async def _page(
+        self, node_id: int, query: own.ConnectionQuery
+    ) -> own.ConnectionPage | pb.UnlistedNode:
+        if node_id != self._cluster.node_id and not self._cluster.is_alive(node_id):
+            message = f"silent for {self._cluster.silence_ms(node_id) / 1000:.0f} s"
+            return pb.UnlistedNode(node_id=node_id, message=message)
+        try:
+            return await self._ask(node_id, _PAGE, self._local.page, query, _ANSWER_S)
+        except PeerError as error:
+            is_older = error.code == "UNIMPLEMENTED"
+            message = _OLDER if is_older else name_workers(str(error))
+            return pb.UnlistedNode(node_id=node_id, message=message, is_older=is_older)
+
+    async def _ask(
+        self,
+        node_id: int,
+        method: PeerMethod[Q, R],
+        serve: Callable[[Q], Awaitable[R]],
+        request: Q,
+        timeout_s: float,
+    ) -> R:
+        if node_id == self._cluster.node_id:
+            return await serve(request)
+        return await self._cluster.calls.ask(node_id, method, request, timeout_s=timeout_s)
+
+    def _node_of(self, connection_id: str) -> int:
+        if (parsed := _ID.fullmatch(connection_id)) is None:
+            text = f"{connection_id[:80]!r} is not a connection id such as 2-5f3a9c-17"
+            raise bad_request("connection_id", text)
+        if all(member.node_id != int(parsed[1]) for member in self._catalog.members()):
+            raise no_connection(connection_id)
+        return int(parsed[1])
+
+
+def no_connection(connection_id: str) -> RequestRefused:
+    return RequestRefused("SESSION_NOT_FOUND", f"there is no open connection {connection_id}")
+
+
+def _failure(connection_id: str, node_id: int, error: PeerError, reason: str) -> RequestRefused:
+    if error.code == "UNIMPLEMENTED":  # Only a newer process of that node can have issued the id.
+        return no_connection(connection_id)
+    text = f"node {node_id}, which holds connection {connection_id}, has not answered: {error}"
+    return RequestRefused(reason, text)

@@ -1,0 +1,152 @@
+"""Implements ListConsumerGroups and DescribeConsumerGroup.
+
+They read the groups' records in the catalog, so any node answers without the coordinator, and an
+idle group is not loaded. A caller sees the topics on which it may describe the group's
+subscription, and the members that read those topics.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+
+from node.api.admin.statistics import AdminStatistics
+from node.base.rpc import paging
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.delivery.kafka_groups.model import GroupState
+from node.delivery.subscriptions.service import AdminSubscriptions
+from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.store.metadata.objects.group_records import stored_group, stored_keys
+from node.store.metadata.topics.model import SubscriptionKind
+from node.store.metadata.topics.names import escape, unescape
+from node.v1.groups_pb2 import GroupMemberRecord, GroupRecord
+from quorumq.v1 import admin_pb2 as pb
+
+_GROUPS_PER_TURN = 100
+
+
+class AdminConsumerGroups:
+    """Reports on Kafka consumer groups. A `key` is the escaped name of a group."""
+
+    def __init__(
+        self, access: CatalogAccess, subscriptions: AdminSubscriptions, statistics: AdminStatistics
+    ) -> None:
+        self._access = access
+        self._subscriptions = subscriptions
+        self._statistics = statistics
+
+    async def list_groups(
+        self, request: pb.ListConsumerGroupsRequest, call: Call
+    ) -> pb.ListConsumerGroupsResponse:
+        size, after = paging.page_size(request.page_size), paging.after_of(request.page_token)
+        await self._access.fresh(Deadline(FRESH_S))
+        keys, wanted = stored_keys(self._access.catalog), request.name_contains.lower()
+        response = pb.ListConsumerGroupsResponse()
+        for number, key in enumerate(keys[bisect_right(keys, after or "") :], start=1):
+            if number % _GROUPS_PER_TURN == 0:
+                await asyncio.sleep(0)
+            # Most names follow from their keys, which saves decoding the records that differ.
+            if wanted and wanted not in (unescape(key) or wanted).lower():
+                continue
+            if (found := self._visible(key, call)) is None or wanted not in found[1].name.lower():
+                continue
+            if len(response.groups) == size:
+                response.next_page_token = paging.token_of(response.groups[-1].subscription)
+                break
+            response.groups.append(found[1])
+        if request.with_lag and response.groups:
+            await self._add_lag(response, call)
+        return response
+
+    async def describe_group(
+        self, request: pb.DescribeConsumerGroupRequest, call: Call
+    ) -> pb.DescribeConsumerGroupResponse:
+        key = escape(request.name)
+        await self._access.fresh(Deadline(FRESH_S))
+        if (found := self._visible(key, call)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"no consumer group {request.name!r}")
+        record, info = found
+        response = pb.DescribeConsumerGroupResponse(group=info)
+        response.members.extend(_member(one, info) for one in _members(record, info))
+
+        async def describe(topic: str) -> pb.DescribeSubscriptionResponse:
+            wanted = pb.DescribeSubscriptionRequest(topic=topic, name=key)
+            return await self._subscriptions.describe_subscription(wanted, call)
+
+        for topic, answer in zip(info.topics, await ask_all(info.topics, describe), strict=True):
+            if isinstance(answer, RequestRefused):
+                response.topics.add(topic=topic, error=answer.error)
+            else:
+                response.topics.add(topic=topic, partitions=answer.partitions)
+        partitions = [one for topic in response.topics for one in topic.partitions]
+        if not any(one.HasField("error") for one in (*response.topics, *partitions)):
+            response.group.lag_records = sum(one.backlog_records for one in partitions)
+        return response
+
+    def _visible(self, key: str, call: Call) -> tuple[GroupRecord, pb.ConsumerGroupInfo] | None:
+        if (record := stored_group(self._access.catalog, key)) is None:
+            return None
+        topics = [t for t in record.topics if self._is_kept(key, t) and call.may_list(t, key)]
+        if not topics and not call.may_list(None):
+            return None
+        info = pb.ConsumerGroupInfo(
+            name=record.name or unescape(key) or key,
+            subscription=key,
+            state=_state(record).value,
+            protocol_type=record.protocol_type,
+            protocol=record.protocol,
+            generation=max(0, record.generation),
+            topics=topics,
+        )
+        # The record of a very large group names its topics, but not its members.
+        if record.members or not record.active_topics:
+            info.member_count = len(_members(record, info))
+        return record, info
+
+    def _is_kept(self, key: str, name: str) -> bool:
+        if (topic := self._access.catalog.topic_by_name(name)) is None:
+            return False
+        row = self._access.catalog.subscription_by_name(topic.number, key)
+        return row is not None and row.kind is SubscriptionKind.STREAM
+
+    async def _add_lag(self, response: pb.ListConsumerGroupsResponse, call: Call) -> None:
+        """Takes the lag from the shared sample, because a page can span thousands of partitions."""
+        keys = {group.subscription for group in response.groups}
+        try:
+            sampled = await self._statistics.subscriptions_named(keys, call)
+        except RequestRefused:
+            return  # The groups are worth listing without their lag.
+        lags = {(one.topic, one.name): one.backlog_records for one in sampled if not one.is_partial}
+        for group in response.groups:
+            places = [(topic, group.subscription) for topic in group.topics]
+            if all(place in lags for place in places):
+                group.lag_records = sum(lags[place] for place in places)
+
+
+def _state(record: GroupRecord) -> GroupState:
+    if not record.members and not record.active_topics:
+        return GroupState.EMPTY
+    return GroupState.STABLE if record.is_stable else GroupState.JOINING
+
+
+def _members(record: GroupRecord, info: pb.ConsumerGroupInfo) -> list[GroupMemberRecord]:
+    visible = set(info.topics)
+    return [one for one in record.members if not one.topics or not visible.isdisjoint(one.topics)]
+
+
+def _member(member: GroupMemberRecord, info: pb.ConsumerGroupInfo) -> pb.ConsumerGroupMember:
+    return pb.ConsumerGroupMember(
+        member_id=member.member_id,
+        instance_id=member.instance_id,
+        client_id=member.client_id,
+        client_host=member.client_host,
+        assignment=[
+            pb.ConsumerGroupAssignment(
+                topic=one.topic, partitions=sorted(n for n in one.partitions if n >= 0)
+            )
+            for one in member.assignment.topics
+            if one.topic in info.topics
+        ],
+    )

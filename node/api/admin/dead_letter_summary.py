@@ -1,0 +1,171 @@
+"""Implements SummarizeDeadLetters, which counts dead letters by reason and origin."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from node.api.admin.scans import BATCH_COST_BYTES, RECORDS_PER_TURN, STEP_S, scan_page
+from node.base.records.batches import records_of
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import Call, Deadline
+from node.delivery.dead_letters.letters import Letter, may_be_letter
+from node.delivery.dead_letters.pending import PendingLetters
+from node.delivery.dead_letters.recognition import LetterRecognizer
+from node.partition.offset_bits import offsets_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter, topic_deleted
+from node.store.replica.local import LocalReplica
+from node.v1 import monitoring_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import records_pb2
+
+RECORDS_PER_PAGE = 20_000
+BYTES_PER_PAGE = 16 << 20
+GROUPS_MAX = 500
+EXAMPLES_MAX = 10
+
+
+class DeadLetterSummaries:
+    """Serves SummarizeDeadLetters. Each partition is read by its leader."""
+
+    def __init__(self, router: PartitionRouter, access: CatalogAccess) -> None:
+        self._router = router
+        self._access = access
+        self._scan = router.offer(
+            "dead_letters.summary",
+            own.ScanRequest,
+            own.ScanResponse,
+            partial(_scan, router.catalog),
+        )
+
+    async def summarize(
+        self, request: pb.SummarizeDeadLettersRequest, call: Call
+    ) -> pb.SummarizeDeadLettersResponse:
+        """Returns the groups of one page of the topic."""
+        deadline = Deadline.of(call)
+        topic = await self._access.topic(request.dead_letter_topic, None, deadline)
+        page = await scan_page(
+            self._router,
+            topic,
+            self._scan,
+            own.ScanRequest(
+                records_max=RECORDS_PER_PAGE,
+                bytes_max=BYTES_PER_PAGE,
+                lists_letters=request.list_letters,
+            ),
+            partitions=range(topic.partitions),
+            page_token=request.page_token,
+            deadline=deadline,
+        )
+        tally = _Tally()
+        for answer in page.answers:
+            tally.other_records += answer.summary.other_records
+            tally.ungrouped_records += answer.summary.ungrouped_records
+            tally.letters += answer.summary.letters
+            for group in answer.summary.groups:
+                tally.add(group)
+            await asyncio.sleep(0)
+        response = tally.summary()
+        response.scanned.extend(answer.range for answer in page.answers)
+        response.next_page_token = page.next_page_token
+        return response
+
+
+class _Tally:
+    """Merges groups. The page size bounds their number until `summary` keeps the largest."""
+
+    def __init__(self) -> None:
+        self.other_records = self.ungrouped_records = 0
+        self.letters: list[pb.ListedDeadLetter] = []
+        self._groups: dict[tuple[str, str, str], pb.DeadLetterGroup] = {}
+
+    def add(self, group: pb.DeadLetterGroup) -> None:
+        known = self._groups.setdefault(
+            (group.source_topic, group.source_subscription, group.reason), group
+        )
+        if known is not group:
+            known.record_count += group.record_count
+            known.first_at_ms = min(known.first_at_ms, group.first_at_ms)
+            known.last_at_ms = max(known.last_at_ms, group.last_at_ms)
+            if (room := EXAMPLES_MAX - len(known.examples)) > 0:
+                known.examples.extend(group.examples[:room])
+
+    def add_record(self, partition: int, offset: int, letter: Letter | None) -> None:
+        if letter is None:
+            self.other_records += 1
+            return
+        key = letter.topic, letter.subscription, letter.reason
+        if (group := self._groups.get(key)) is None:
+            group = self._groups[key] = pb.DeadLetterGroup(
+                source_topic=letter.topic,
+                source_subscription=letter.subscription,
+                reason=letter.reason,
+                first_at_ms=letter.at_ms,
+            )
+        group.record_count = count = group.record_count + 1
+        group.first_at_ms = min(group.first_at_ms, letter.at_ms)
+        group.last_at_ms = max(group.last_at_ms, letter.at_ms)
+        if count <= EXAMPLES_MAX:
+            group.examples.add(partition=partition, offset=offset)
+
+    def summary(self) -> pb.SummarizeDeadLettersResponse:
+        groups = sorted(self._groups.values(), key=lambda group: -group.record_count)
+        omitted = sum(group.record_count for group in groups[GROUPS_MAX:])
+        return pb.SummarizeDeadLettersResponse(
+            groups=groups[:GROUPS_MAX],
+            ungrouped_records=self.ungrouped_records + omitted,
+            other_records=self.other_records,
+            letters=self.letters,
+        )
+
+
+async def _scan(
+    catalog: TopicCatalog, local: LocalReplica, request: own.ScanRequest
+) -> own.ScanResponse:
+    store, tally, within = local.store, _Tally(), Deadline(STEP_S)
+    if (topic := catalog.topic(local.topic)) is None:
+        raise topic_deleted()
+    pending, recognizer = PendingLetters(catalog, local), LetterRecognizer(catalog, topic, local)
+    position = first = store.machine.live_offset(pending.next_candidate(request.position))
+    records = size = 0
+    while found := store.read(position, bytes_max=0):
+        row = found[0].row
+        bodies = records_of(found[0].batch, uncompressed_bytes_max=BYTES_LIMIT)
+        size += BATCH_COST_BYTES
+        begin = max(store.machine.live_offset(position), row.base_offset)
+        position = min(row.next_offset, begin + request.records_max - records)
+        wanted = set(offsets_of(begin, pending.among(begin, position - begin)))
+        for offset in offsets_of(begin, store.machine.stored_bits(begin, position - begin)):
+            body = bodies[offset - row.base_offset]
+            records, size = records + 1, size + len(body)
+            if offset in wanted:
+                letter = None
+                if may_be_letter(body):
+                    letter = recognizer.letter_of(records_pb2.Record.FromString(body), row)
+                tally.add_record(local.partition, offset, letter)
+                if letter is not None and request.lists_letters:
+                    tally.letters.append(_listed(local.partition, offset, letter))
+            if records % RECORDS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        if records >= request.records_max or size >= request.bytes_max or not within.left_s():
+            break
+        await asyncio.sleep(0)
+    scanned = pb.ScannedRange(
+        partition=local.partition,
+        first_offset=first,
+        end_offset=position,
+        scanned_records=records,
+        remaining_records=store.machine.count_records(position),
+    )
+    return own.ScanResponse(range=scanned, scanned_bytes=size, summary=tally.summary())
+
+
+def _listed(partition: int, offset: int, letter: Letter) -> pb.ListedDeadLetter:
+    return pb.ListedDeadLetter(
+        partition=partition,
+        offset=offset,
+        source_topic=letter.topic,
+        source_subscription=letter.subscription,
+    )

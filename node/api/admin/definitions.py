@@ -1,0 +1,107 @@
+"""Creates and alters topics together with their Kafka configs or their Redis key."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from node.api.admin.placement import AdminPlacement
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.log.topics import AdminTopics
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.kafka_configs import with_kafka_configs
+from node.store.metadata.topics.model import SETTINGS_BYTES_MAX
+from node.v1 import definitions_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+
+class TopicDefinitions:
+    """Adds to the commands of AdminTopics. While the cluster has older nodes, the settings take
+    effect but the configs are not stored."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        topics: AdminTopics,
+        placement: AdminPlacement,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._topics = topics
+        self._placement = placement
+
+    async def define_topic(
+        self, request: own.DefineTopicRequest, call: Call
+    ) -> pb.CreateTopicResponse:
+        await self._access.current(Deadline.of(call))
+        configs = await self._storable(request.kafka_configs)
+
+        def amend(command: t.CreateTopic) -> t.CreateTopic:
+            if request.assignments:
+                placed = self._placement.completed(request.assignments, command.replication_factor)
+                command = replace(command, assignment=tuple(n for nodes in placed for n in nodes))
+            return replace(command, settings=_settings(command.settings, configs))
+
+        create = pb.CreateTopicRequest(
+            name=request.name, config=request.config, validate_only=request.validate_only
+        )
+        return await self._topics.create_topic(create, call, amend=amend)
+
+    async def define_stream(
+        self, request: own.DefineStreamRequest, call: Call
+    ) -> pb.CreateTopicResponse:
+        await self.ensure_streams()
+        mark = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
+        return await self._topics.create_topic(
+            pb.CreateTopicRequest(name=request.name),
+            call,
+            amend=lambda command: replace(command, settings=command.settings + mark),
+        )
+
+    async def ensure_streams(self) -> None:
+        await self._router.ensure_cluster_version(features.REDIS_STREAMS)
+
+    async def configure_topic(self, request: own.ConfigureTopicRequest, call: Call) -> Empty:
+        if request.config.compaction:
+            await self._router.ensure_cluster_version(features.COMPACTION)
+        configs = await self._storable(request.kafka_configs)
+        alter = pb.AlterTopicRequest(config=request.config, update_mask=request.update_mask)
+
+        def make() -> t.AlterTopic:
+            topic = self._access.topic_here(request.name, request.topic_id)
+            if topic.settings_version != request.settings_version:
+                text = f"the settings of {topic.name} were changed at the same time"
+                raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
+            _, command = self._topics.alter_command(topic.name, topic.topic_id, alter)
+            return replace(command, settings=_settings(command.settings, configs))
+
+        if request.validate_only:
+            make()
+        else:
+            await self._access.command(make, t.TopicAltered, Deadline.of(call))
+        return Empty()
+
+    async def _storable(self, configs: Sequence[own.KafkaConfig]) -> Sequence[own.KafkaConfig]:
+        if configs:
+            try:
+                await self._router.ensure_cluster_version(features.KAFKA_CONFIGS)
+            except RequestRefused as refused:
+                if refused.reason != "FEATURE_NOT_ENABLED":
+                    raise
+                return ()
+        return configs
+
+
+def _settings(settings: bytes, configs: Sequence[own.KafkaConfig]) -> bytes:
+    settings = with_kafka_configs(settings, configs)
+    if len(settings) > SETTINGS_BYTES_MAX:
+        text = f"the configs of a topic may have {SETTINGS_BYTES_MAX} bytes, not {len(settings)}"
+        raise RequestRefused("BAD_CONFIG", text)
+    return settings

@@ -1,0 +1,147 @@
+"""Implements GetStatisticsHistory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+
+from cluster.api import Cluster
+from node.api.admin.history import points
+from node.api.admin.history.backlogs import TOPIC_RATE
+from node.api.admin.history.points import COARSE, FINE, UNKNOWN
+from node.api.admin.history.recorder import HistoryRecorder
+from node.api.admin.history.store import HistoryStore
+from node.api.admin.statistics import AdminStatistics
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import bad_request, check_within
+from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.v1.monitoring_pb2 import HistoryPoint
+from quorumq.v1 import admin_pb2 as pb
+
+RANGE_MS, RANGE_MS_MAX = FINE.step_ms * FINE.length, COARSE.step_ms * COARSE.length
+VALUES_MAX = 360
+
+_FETCH_S = 4.0
+_SLOTS_PER_TURN = 20
+_SUMMED = ("backlog_records", "leased_records")
+
+# Returns the figures of a point that a request asks for, or None if the point lacks them.
+Selection = Callable[[HistoryPoint], Mapping[str, float] | None]
+
+
+class AdminHistory:
+    """Rights apply when the history is read. It names topics and subscriptions by their numbers,
+    so one that takes the name of a deleted one does not inherit its figures."""
+
+    def __init__(
+        self, cluster: Cluster, router: PartitionRouter, statistics: AdminStatistics
+    ) -> None:
+        self._time = cluster.time
+        self._catalog = router.catalog
+        self._store = HistoryStore(cluster)
+        self.recorder = HistoryRecorder(cluster, router, statistics, self._store)
+
+    async def get_statistics_history(
+        self, request: pb.GetStatisticsHistoryRequest, call: Call
+    ) -> pb.GetStatisticsHistoryResponse:
+        _check(request)
+        now_ms = self._time.now_ms()
+        end_ms = min(request.end_ms or now_ms, now_ms)
+        begin_ms = max(end_ms - (request.range_ms or RANGE_MS), now_ms - RANGE_MS_MAX)
+        tier = FINE if begin_ms >= now_ms - RANGE_MS else COARSE
+        slots = range(begin_ms // tier.step_ms, end_ms // tier.step_ms)
+        per_value = max(1, -(-len(slots) // VALUES_MAX))
+        response = pb.GetStatisticsHistoryResponse(
+            start_ms=(slots.start + per_value) * tier.step_ms,
+            step_ms=per_value * tier.step_ms,
+            now_ms=now_ms,
+        )
+        if (select := self._selection(request, call)) is None:
+            return response
+        await self._store.fetch(
+            tier, slots, Deadline(min(_FETCH_S, Deadline.of(call).left_s() / 2))
+        )
+        series: dict[str, list[float]] = {}
+        absent: list[float] = []  # These are the values of a figure that has not appeared yet.
+        for first in range(0, len(slots), per_value):
+            stored = (self._store.get(tier, slot) for slot in slots[first : first + per_value])
+            selected = (select(point) for point in stored if point is not None)
+            rows = [row for row in selected if row is not None]
+            for name in {name for row in rows for name in row} - series.keys():
+                series[name] = absent.copy()
+            for name, values in series.items():
+                values.append(points.combined(name, [row.get(name, 0.0) for row in rows]))
+            absent.append(0.0 if rows else UNKNOWN)
+            if first % _SLOTS_PER_TURN < per_value:
+                await asyncio.sleep(0)
+        response.is_recorded.extend(value != UNKNOWN for value in absent)
+        for name in sorted(series):
+            response.series.add(name=name, values=series[name])
+        return response
+
+    def _selection(self, request: pb.GetStatisticsHistoryRequest, call: Call) -> Selection | None:
+        """Returns None both for what does not exist and for what the caller may not describe."""
+        if not request.topic:
+            if call.may_list(None):
+                scope = f"{points.NODE}{request.node_id}" if request.node_id else points.CLUSTER
+                return partial(_figures, scope=scope)
+            return None if request.node_id else self._sums(call, None)
+        if (topic := self._catalog.topic_by_name(full_name(request.topic))) is None:
+            return None
+        if request.subscription:
+            row = self._catalog.subscription_by_name(topic.number, request.subscription)
+            if row is None or not call.may_list(topic.name, row.name):
+                return None
+            return partial(_figures, scope=f"{points.SUBSCRIPTION}{row.number}")
+        if not call.may_list(topic.name):
+            return None
+        sums, scope = self._sums(call, topic.number), f"{points.TOPIC}{topic.number}"
+        if not call.may_list(topic.name, ""):  # The right is only on some of its subscriptions.
+            return sums
+
+        def select(point: HistoryPoint) -> Mapping[str, float]:
+            rates = _figures(point, scope)
+            return {**(sums(point) or {}), **({TOPIC_RATE: UNKNOWN} if rates is None else rates)}
+
+        return select
+
+    def _sums(self, call: Call, topic_number: int | None) -> Selection:
+        """Adds up the recorded subscriptions that the caller may describe, in one topic or all."""
+
+        @cache
+        def is_included(scope: str) -> bool:
+            if not scope.startswith(points.SUBSCRIPTION):
+                return False
+            row = self._catalog.subscription(int(scope.removeprefix(points.SUBSCRIPTION)))
+            if row is None or topic_number not in (None, row.topic):
+                return False
+            topic = self._catalog.topic(row.topic)
+            return topic is not None and call.may_list(topic.name, row.name)
+
+        def select(point: HistoryPoint) -> Mapping[str, float]:
+            rows = [point.scopes[scope].values for scope in filter(is_included, point.scopes)]
+            sums = {}
+            for name in _SUMMED:
+                values = [row.get(name, 0.0) for row in rows]
+                is_unknown = UNKNOWN in values or (point.omits_subscriptions and not rows)
+                sums[name] = UNKNOWN if is_unknown else sum(values)
+            return sums
+
+        return select
+
+
+def _figures(point: HistoryPoint, scope: str) -> Mapping[str, float] | None:
+    if scope in point.scopes:
+        return dict(point.scopes[scope].values)
+    return None if points.is_omitted(point, scope) else {}
+
+
+def _check(request: pb.GetStatisticsHistoryRequest) -> None:
+    check_within("range_ms", request.range_ms, 0, RANGE_MS_MAX)
+    if request.end_ms < 0:
+        raise bad_request("end_ms", "is negative")
+    if request.subscription and not request.topic:
+        raise bad_request("topic", "is required with a subscription")
+    if request.node_id and request.topic:
+        raise bad_request("node_id", "cannot be combined with a topic")

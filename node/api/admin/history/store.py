@@ -1,0 +1,127 @@
+"""Stores the points of the history in the node's engine, and copies them between nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Cluster, PeerError, peer_method
+from cluster.interfaces import CorruptRow, StorageError
+from node.api.admin.history.points import COARSE, FINE, Tier
+from node.base.rpc.call import Deadline
+from node.base.rpc.fan_out import ask_all
+from node.store.storage import keys
+from node.v1 import monitoring_pb2 as own
+
+logger = logging.getLogger(__name__)
+
+_PUT = peer_method("history.put", own.HistoryPoints, Empty)
+_GET = peer_method("history.get", own.HistorySlots, own.HistoryPoints)
+_TIERS = {tier.step_ms: tier for tier in (FINE, COARSE)}
+_PAGE_POINTS = _SLOTS_PER_TURN = 50
+_PEER_TIMEOUT_S = 2.0
+_ROOM_BYTES_MIN = 16 << 20
+
+
+class HistoryStore:
+    """Each tier is a ring of rows, so the history never grows and none of it stays in memory.
+
+    The first worker of every node receives each new point. Any member fetches those that it has
+    missed when it is asked for them. Writes are not synced, because other nodes have copies.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._engine = cluster.platform.engine
+        cluster.calls.serve(_PUT, self._serve_put)
+        cluster.calls.serve(_GET, self._serve_get)
+
+    def keepers(self) -> list[int]:
+        """Returns the first worker of each node that is up, in order."""
+        cluster = self._cluster
+        return sorted(
+            one.node_id
+            for one in cluster.catalog.members()
+            if not one.parent_id
+            and (one.node_id == cluster.node_id or cluster.is_alive(one.node_id))
+        )
+
+    def get(self, tier: Tier, slot: int) -> own.HistoryPoint | None:
+        with suppress(CorruptRow):  # The point is fetched again, or the chart has a gap.
+            if (data := self._engine.get(_key(tier, slot))) is not None:
+                point = own.HistoryPoint.FromString(data)
+                return point if point.slot == slot else None
+        return None
+
+    async def publish(self, points: Sequence[own.HistoryPoint]) -> None:
+        self._put(points)
+        request = own.HistoryPoints(points=points)
+
+        async def send(node_id: int) -> None:
+            with suppress(PeerError):
+                await self._cluster.calls.ask(node_id, _PUT, request, timeout_s=_PEER_TIMEOUT_S)
+
+        await ask_all(self._others(), send)
+
+    async def fetch(self, tier: Tier, slots: Sequence[int], deadline: Deadline) -> None:
+        """Copies the points that this member lacks from other nodes, as far as time allows."""
+        missing: dict[int, None] = {}
+        for number, slot in enumerate(slots, start=1):
+            if self.get(tier, slot) is None:
+                missing[slot] = None
+            if number % _SLOTS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        for node_id in self._others():
+            after = -1
+            while (wanted := [slot for slot in missing if slot > after]) and deadline.left_s():
+                request = own.HistorySlots(step_ms=tier.step_ms, slots=wanted)
+                timeout_s = min(_PEER_TIMEOUT_S, deadline.left_s())
+                try:
+                    page = await self._cluster.calls.ask(
+                        node_id, _GET, request, timeout_s=timeout_s
+                    )
+                except PeerError:
+                    break
+                self._put(page.points)
+                for point in page.points:
+                    del missing[after := point.slot]
+                if len(page.points) < _PAGE_POINTS:
+                    break
+
+    def _others(self) -> list[int]:
+        return [node_id for node_id in self.keepers() if node_id != self._cluster.node_id]
+
+    def _put(self, points: Sequence[own.HistoryPoint]) -> None:
+        try:
+            if not points or self._engine.room_bytes < _ROOM_BYTES_MIN:
+                return  # A failed write would stop the node.
+            batch = self._engine.new_batch()
+            for point in points:
+                if (tier := _TIERS.get(point.step_ms)) is not None:
+                    batch.put(_key(tier, point.slot), point.SerializeToString(deterministic=True))
+            self._engine.write(batch)
+        except StorageError as error:  # The next write of a replica stops the node.
+            logger.warning("cannot save the history: %s", error)
+
+    async def _serve_put(self, request: own.HistoryPoints) -> Empty:
+        self._put(request.points)
+        return Empty()
+
+    async def _serve_get(self, request: own.HistorySlots) -> own.HistoryPoints:
+        page, tier = own.HistoryPoints(), _TIERS.get(request.step_ms)
+        for number, slot in enumerate(request.slots, start=1):
+            if tier is None or len(page.points) == _PAGE_POINTS:
+                break
+            if (point := self.get(tier, slot)) is not None:
+                page.points.append(point)
+            if number % _SLOTS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        return page
+
+
+def _key(tier: Tier, slot: int) -> bytes:
+    return keys.HISTORY + tier.step_ms.to_bytes(4) + (slot % tier.length).to_bytes(4)

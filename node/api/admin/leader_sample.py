@@ -1,0 +1,156 @@
+"""Sums up the partitions that this node leads. It reads applied state and wakes no Raft group."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import chain, islice
+
+from cluster.api import Cluster
+from cluster.interfaces import CorruptRow
+from node.delivery.dead_letters.pending import PendingLetters
+from node.partition.machine import PartitionMachine
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Row
+from node.store.metadata.objects.group_records import group_members
+from node.store.metadata.objects.group_summary import monitored_subscriptions
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.open_transactions import blocking_transaction
+from node.store.replica.progress import consumers_of
+from node.v1 import monitoring_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+# A place is one subscription in one partition. Topics beyond the limit report no subscriptions.
+PLACES_MAX = 50_000
+FAILING_ROWS_MAX = 500
+_STEPS_PER_TURN = 200
+_ROWS_PER_STEP = 50
+
+
+class LeaderSampler:
+    """Takes one sample, and yields to the event loop every few milliseconds."""
+
+    def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._places = self._steps = 0
+
+    async def take(self) -> own.LeaderSample:
+        sample = own.LeaderSample()
+        for topic in list(self._router.catalog.topics()):
+            led = [local for local in map(self._router.led_here, topic.group_ids) if local]
+            await self._step()
+            if not led:
+                continue
+            rows = monitored_subscriptions(self._router.catalog, topic)
+            if self._places + len(led) * len(rows) > PLACES_MAX:
+                rows = []
+            self._places += len(led) * len(rows)
+            await self._add_topic(sample.topics.add(number=topic.number), topic, led, rows)
+        return sample
+
+    async def _add_topic(
+        self,
+        share: own.TopicShare,
+        topic: Topic,
+        led: Sequence[LocalReplica],
+        rows: Sequence[Subscription],
+    ) -> None:
+        sums = share.sums
+        reported: list[LocalReplica] = []
+        for local in led:
+            if self._router.led_here(local.group_id) is not local:
+                continue  # The leadership has moved while the event loop ran.
+            reported.append(local)
+            share.partitions.append(local.partition)
+            if self._cluster.replicas_at_work(local.group) < topic.replication_factor:
+                sums.under_replicated_partitions += 1
+            if local.store.machine.next_offset:
+                sums.appended_records += local.store.machine.next_offset
+                present = _present_records(local.store.machine)
+                sums.record_count += present
+                if (blocking := blocking_transaction(local)) is not None:
+                    sums.withheld_records += blocking.withheld_records
+                    if blocking.age_ms >= sums.blocking_transaction.age_ms:
+                        sums.blocking_transaction.CopyFrom(blocking)
+                with suppress(CorruptRow):  # Reads report and repair a damaged index row.
+                    sums.stored_bytes += local.store.stored_bytes()
+                    if present and rows and len(local.store.machine.queues):
+                        pending = PendingLetters(self._router.catalog, local).count()
+                        share.settled_records += max(0, present - pending)
+            await self._step()
+        for row in rows:
+            part = share.subscriptions.add(number=row.number)
+            owners: dict[str, None] = {}
+            for local in reported:
+                machine, visited_rows = local.store.machine, 0
+                if (queue := machine.queues.get(row.subscription_id)) is not None:
+                    visited_rows = self._add_queue(part.sums, local, queue)
+                else:
+                    self._add_stream(part.sums, local, row.subscription_id)
+                    if (owner := machine.positions.owners.get(row.subscription_id)) is not None:
+                        owners[owner.session_id] = None
+                await self._step(1 + visited_rows // _ROWS_PER_STEP)
+            if any(local.partition == 0 for local in reported):
+                members = group_members(self._router.catalog, topic, row)
+                owners.update((member.member_id, None) for member, _ in members)
+            part.owners.extend(owners)
+
+    def _add_queue(self, sums: pb.SubscriptionStatistics, local: LocalReplica, queue: Queue) -> int:
+        """Adds a queue's figures and returns the number of rows that it visited."""
+        end = local.store.machine.stable_offset
+        sums.consumers = max(sums.consumers, consumers_of(local, queue))
+        sums.polled_partitions += local.is_polled(queue.subscription_id)
+        sums.given_up_records += queue.next_dead_letter - 1
+        sums.retention_dropped_records += queue.dropped.retention
+        sums.expired_records += queue.dropped.ttl
+        if queue.settled.floor >= end:
+            return 0
+        sums.backlog_records += queue.backlog_records(end)
+        sums.leased_records += queue.leased_records
+        sums.delayed_records += queue.delayed_records
+        sums.dead_lettering_records += queue.dead_letter_records
+        self._add_age(sums, local, queue.settled.floor)
+        rows: list[Row] = list(
+            chain(
+                islice(reversed(queue.leases.values()), FAILING_ROWS_MAX),
+                islice(reversed(queue.waiting.values()), FAILING_ROWS_MAX),
+            )
+        )
+        sums.failing_records += sum(r.bits.bit_count() for r in rows if r.history.failed_attempts)
+        return len(rows)
+
+    def _add_stream(
+        self, sums: pb.SubscriptionStatistics, local: LocalReplica, subscription_id: str
+    ) -> None:
+        machine = local.store.machine
+        known = machine.positions.get(subscription_id)
+        position = machine.first_offset if known is None else known.position
+        if backlog := machine.count_records(position, machine.shared_end):
+            sums.backlog_records += backlog
+            self._add_age(sums, local, machine.live_offset(position))
+
+    def _add_age(self, sums: pb.SubscriptionStatistics, local: LocalReplica, offset: int) -> None:
+        with suppress(CorruptRow):
+            if (row := local.store.find(offset)) is not None:
+                age_ms = self._cluster.time.now_ms() - row.append_time_ms
+                sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, age_ms)
+
+    async def _step(self, count: int = 1) -> None:
+        self._steps += count
+        if self._steps >= _STEPS_PER_TURN:
+            self._steps = 0
+            await asyncio.sleep(0)
+
+
+def _present_records(machine: PartitionMachine) -> int:
+    """Counts the stored records, without dead letters that have left but are not trimmed yet."""
+    records = machine.count_records()
+    if machine.redrives.is_used:
+        departed = machine.redrives.departed
+        records -= departed.count(machine.first_offset, machine.next_offset)
+        records += sum(departed.count(*hole[:2]) for hole in machine.holes)
+    return records

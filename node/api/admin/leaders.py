@@ -1,0 +1,121 @@
+"""AdminService.TransferLeader: hand a leadership over, and see that it has arrived."""
+
+from __future__ import annotations
+
+import asyncio
+
+from cluster.api import Cluster, Leadership, PeerError
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.api.admin.partition_views import PartitionViews
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from quorumq.v1 import admin_pb2 as pb
+
+TRANSFER_S = 5.0
+_ARRIVAL_S = 1.5  # Raft gives an attempt up after an election timeout
+_PAUSE_S = 0.05
+
+
+class AdminLeaders:
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        *,
+        views: PartitionViews,
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._access = access
+        self._views = views
+
+    async def transfer_leader(
+        self, request: pb.TransferLeaderRequest, call: Call
+    ) -> pb.TransferLeaderResponse:
+        """Tries for TRANSFER_S, through lost attempts and changes of leader. Raises RequestRefused
+        OPERATION_CONFLICT when nobody took over."""
+        deadline = Deadline.of(call)
+        group_id = await self._group_id(request, deadline)
+        to_node = request.to_node_id if request.HasField("to_node_id") else None
+        if to_node is not None and self._access.catalog.member(to_node) is None:
+            raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {to_node}")
+        within = Deadline(min(TRANSFER_S, deadline.left_s()))
+        first = known = await self._router.hold(group_id, deadline)
+        machine_of = self._access.catalog.machine_of
+        trouble = "nobody took over in time"
+        while within.left_s() > 0:
+            # Who led may have been elected again, after an heir that lost.
+            there = machine_of(known[0])
+            arrived = known[0] != first[0] if to_node is None else there == machine_of(to_node)
+            if arrived:
+                return pb.TransferLeaderResponse(leader=self._router.leader(group_id))
+            try:
+                await self._try(group_id, known, to_node, within)
+                arrival = Deadline(min(_ARRIVAL_S, within.left_s()))
+                known = await self._router.hold(group_id, arrival, not_this=known)
+            except (PeerError, RequestRefused) as error:
+                if isinstance(error, RequestRefused) and error.reason != "NO_LEADER":
+                    raise
+                trouble = str(error)
+                await asyncio.sleep(min(_PAUSE_S, within.left_s()))
+                known = self._router.leadership(group_id) or known
+        raise RequestRefused("OPERATION_CONFLICT", f"the leadership stays where it is: {trouble}")
+
+    async def _group_id(self, request: pb.TransferLeaderRequest, deadline: Deadline) -> int:
+        if request.topic:
+            topic = await self._access.replicated_topic(request.topic, None, deadline)
+            return self._router.group_id(topic, request.partition)
+        if request.partition:
+            raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
+        return CONTROLLER_GROUP_ID
+
+    async def _try(
+        self, group_id: int, known: Leadership, to_node: int | None, within: Deadline
+    ) -> None:
+        """Returns when a replica was told to take over. Raises PeerError when none could be just
+        now, RequestRefused when none ever will."""
+        targets = [to_node] if to_node is not None else await self._heirs(group_id, known, within)
+        if not targets:
+            raise RequestRefused("OPERATION_CONFLICT", "no other live replica could take over")
+        trouble: PeerError | None = None
+        for target in targets:
+            try:
+                await self._cluster.transfer_leadership(
+                    group_id, from_node=known[0], to_node=self._voter_on(group_id, target)
+                )
+                return
+            except PeerError as error:
+                trouble = error
+        assert trouble is not None
+        if to_node is not None and trouble.code == "NOT_FOUND":
+            raise bad_request("to_node_id", f"node {to_node} has no voting replica of it")
+        raise trouble
+
+    def _voter_on(self, group_id: int, node_id: int) -> int:
+        """Returns the worker of a node that has a voter of the group, or else `node_id`."""
+        catalog = self._access.catalog
+        group = catalog.group(group_id)
+        voters = [] if group is None else [group.node_of(r) for r in group.observed.voters]
+        return next((n for n in voters if catalog.machine_of(n) == node_id), node_id)
+
+    async def _heirs(self, group_id: int, known: Leadership, within: Deadline) -> list[int]:
+        """Nodes that could lead instead, the one furthest along first. What the controller's
+        leader knows of its followers is not asked for: it refuses those that are behind."""
+        group = self._access.catalog.group(group_id)
+        if group is None:
+            raise RequestRefused("PARTITION_NOT_FOUND", "the topic was deleted")
+        progress = {group.node_of(voter): 0 for voter in group.observed.voters}
+        if group_id != CONTROLLER_GROUP_ID:
+            nothing = pb.DescribeTopicRequest()
+            told = await self._router.ask(group_id, self._views.describe, nothing, within)
+            progress = {
+                replica.node_id: replica.match_index
+                for replica in told.replicas
+                if replica.role == pb.REPLICA_ROLE_VOTER
+            }
+        progress = {self._voter_on(group_id, n): index for n, index in progress.items()}
+        able = [n for n in progress if n != known[0] and self._cluster.may_lead(n)]
+        return sorted(able, key=lambda node_id: (-progress[node_id], node_id))

@@ -1,0 +1,429 @@
+"""AdminService: nodes that come and go, replicas that move, and operations one can watch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Cluster, PeerError, RecoveryRefused, peer_method
+from cluster.controller import commands as c
+from cluster.controller.model import (
+    CONTROLLER_GROUP_ID,
+    EMPTYING,
+    NODE_ID_MAX,
+    Member,
+    MemberState,
+    Operation,
+    OperationKind,
+    OperationState,
+)
+from node.api.admin.moves import MoveChecks
+from node.api.admin.pending_replication import PendingReplication
+from node.api.admin.scans import OFFSET_MAX
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.fan_out import ask_each
+from node.base.rpc.field_masks import refuse_unknown_fields
+from node.base.rpc.paging import after_of, page_size, token_of
+from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments
+from node.store.metadata.catalog_access import CatalogAccess, found
+from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.public_rows import operation_message
+from node.store.metadata.topics.model import Topic
+from quorumq.v1 import admin_pb2 as pb
+
+WAIT_MS_MAX = 60_000
+_HELLO_TIMEOUT_S = 2.0
+_CANCELLABLE = (*EMPTYING, OperationKind.REDRIVE)
+REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
+_KNOWS_SELECTIONS = peer_method("redrive.knows_selections", Empty, Empty)
+_PROBE_TIMEOUT_S = 0.5
+
+
+class AdminOperations:
+    """`seen`: the cluster as the controller's leader sees it (cluster.py)."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        *,
+        seen: Callable[[Deadline], Awaitable[pb.GetClusterResponse]],
+        moves: MoveChecks,
+        replication: PendingReplication,
+    ) -> None:
+        self._replication = replication
+        self._moves = moves
+        self._cluster = cluster
+        self._router = router
+        self._access = access
+        self._seen = seen
+        cluster.calls.serve(_KNOWS_SELECTIONS, _confirm)
+
+    # --- nodes -----------------------------------------------------------------------------------
+
+    async def add_node(self, request: pb.AddNodeRequest, call: Call) -> pb.AddNodeResponse:
+        """The node tells who it is; it is registered for it, should it not have done so itself."""
+        deadline = Deadline.of(call)
+        check_within("node_id", request.node_id, 1, NODE_ID_MAX)
+        await self._access.current(deadline)
+        member = self._access.catalog.member(request.node_id)
+        announced = await self._hello(request, member, deadline)
+        if announced is not None:
+            if member is not None and member.incarnation != announced.incarnation:
+                self._refuse_another(member)
+            register = c.RegisterMember(member=announced)
+            await self._access.command(lambda: register, c.MemberRegistered, deadline)
+        # The operation waits only for the replicas that topics are known to lack.
+        await self._replication.raise_due(deadline)
+        start = c.StartOperation(kind=OperationKind.ADD_NODE, node_id=request.node_id)
+        return pb.AddNodeResponse(operation=await self._start(lambda: start, deadline))
+
+    async def _hello(
+        self, request: pb.AddNodeRequest, member: Member | None, deadline: Deadline
+    ) -> c.Announcement | None:
+        """Who is at the endpoint; None if nobody answers and a member is known to be there. Raises
+        RequestRefused BAD_REQUEST."""
+        endpoint = request.peer_endpoint
+        if not endpoint:
+            raise bad_request("peer_endpoint", "is empty")
+        timeout_s = min(_HELLO_TIMEOUT_S, deadline.left_s())
+        try:
+            announced = await self._cluster.greet(endpoint, timeout_s=timeout_s)
+        except PeerError as error:
+            if member is not None and member.peer_endpoint == endpoint:
+                return None  # the operation shows that it waits for the node
+            raise bad_request("peer_endpoint", f"no node answers at {endpoint}: {error}") from error
+        except ValueError as error:
+            raise bad_request("peer_endpoint", f"what answers at {endpoint} is {error}") from error
+        if announced.parent_id:
+            raise bad_request(
+                "peer_endpoint", f"{endpoint} is a worker of node {announced.parent_id}"
+            )
+        if announced.node_id != request.node_id:
+            raise bad_request("peer_endpoint", f"{endpoint} is node {announced.node_id}")
+        return announced
+
+    def _refuse_another(self, member: Member) -> None:
+        """A member that is silent may have lost its disk and come back; one that is heard of is
+        another node. Raises RequestRefused ALREADY_EXISTS."""
+        workers = self._access.catalog.workers_of(member.node_id)
+        if any(self._cluster.is_alive(worker.node_id) for worker in workers):
+            raise RequestRefused(
+                "ALREADY_EXISTS", f"node {member.node_id} is at {member.peer_endpoint} and alive"
+            )
+
+    async def drain_node(self, request: pb.DrainNodeRequest, call: Call) -> pb.DrainNodeResponse:
+        deadline = Deadline.of(call)
+        check_within("node_id", request.node_id, 1, NODE_ID_MAX)
+        if request.cancel:
+            return pb.DrainNodeResponse(operation=await self._cancel(request.node_id, deadline))
+        start = c.StartOperation(kind=OperationKind.DRAIN_NODE, node_id=request.node_id)
+        return pb.DrainNodeResponse(operation=await self._start(lambda: start, deadline))
+
+    async def _cancel(self, node_id: int, deadline: Deadline) -> pb.Operation:
+        """The node takes part again. Of one that is removed already, only the operation ends.
+        Raises RequestRefused NODE_NOT_FOUND, OPERATION_CONFLICT."""
+        await self._access.current(deadline)
+        await self._access.command(lambda: self._cancel_command(node_id), c.Done, deadline)
+        last = self._last_emptying(node_id)
+        if last is not None:
+            return operation_message(last)
+        return pb.Operation(
+            kind=pb.OPERATION_KIND_DRAIN_NODE, state=pb.OPERATION_STATE_CANCELLED, node_id=node_id
+        )
+
+    def _cancel_command(self, node_id: int) -> c.CatalogCommand:
+        last = self._last_emptying(node_id)
+        if last is not None and last.state in (OperationState.RUNNING, OperationState.CANCELLED):
+            return c.FinishOperation(operation_id=last.operation_id, state=OperationState.CANCELLED)
+        member = self._member(node_id)
+        if member.state == MemberState.ACTIVE:
+            raise RequestRefused("OPERATION_CONFLICT", f"node {node_id} is not drained")
+        return c.SetMemberState(node_id=node_id, state=MemberState.ACTIVE)
+
+    def _last_emptying(self, node_id: int) -> Operation | None:
+        """The latest drain or removal of the node."""
+        for row in reversed(self._access.catalog.operations()):
+            if row.kind in EMPTYING and row.node_id == node_id:
+                return row
+        return None
+
+    async def remove_node(self, request: pb.RemoveNodeRequest, call: Call) -> pb.RemoveNodeResponse:
+        """A drained node goes when it is seen to hold nothing, a dead or forced one at once: its
+        replicas are then made anew elsewhere, which the operation waits for. Without force only a
+        node goes that was silent for long, and with which nothing is lost."""
+        deadline = Deadline.of(call)
+        node_id, force = request.node_id, request.force
+        check_within("node_id", node_id, 1, NODE_ID_MAX)
+        await self._access.current(deadline)
+        member = self._access.catalog.member(node_id)
+        if not force and member is not None and member.parent_id:
+            raise RequestRefused(
+                "OPERATION_CONFLICT",
+                f"{node_id} is a worker of node {member.parent_id}: lower that node's `workers`, or"
+                " force the removal if the worker's directory is lost",
+            )
+        if not force and member is not None and member.state != MemberState.DRAINED:
+            await self._check_removable(member, deadline)
+            force = True
+        start = c.StartOperation(
+            kind=OperationKind.REMOVE_NODE,
+            node_id=node_id,
+            force=force,
+            incarnation=member.incarnation if member is not None else "",
+        )
+        return pb.RemoveNodeResponse(operation=await self._start(lambda: start, deadline))
+
+    async def _check_removable(self, member: Member, deadline: Deadline) -> None:
+        """Of a node that is not drained. Raises RequestRefused NO_LEADER, OPERATION_CONFLICT."""
+        seen = await self._seen(deadline)
+        if not seen.HasField("controller"):
+            raise RequestRefused("NO_LEADER", "the controller's leader does not answer")
+        node_id = member.node_id
+        silent_ms = {node.node_id: node.silent_ms for node in seen.nodes}
+        for worker in self._access.catalog.workers_of(node_id)[1:]:
+            silence = self._cluster.silence_ms(worker.node_id)
+            silent_ms[node_id] = min(silence, silent_ms.get(node_id, 0))
+        alive = [n for n, silence in silent_ms.items() if silence < self._cluster.silence_ms_max]
+        lost, loss = self._cluster.lost_with(node_id, alive)
+        if node_id in alive:
+            why = f"node {node_id} is alive and {member.state.name.lower()}: drain it first"
+        elif silent_ms.get(node_id, 0) < self._cluster.dead_after_ms:
+            why = (
+                f"node {node_id} is silent for {silent_ms.get(node_id, 0) / 1000:.1f} s and may"
+                f" come back: remove it when it was silent for"
+                f" {self._cluster.dead_after_ms / 1000:g} s"
+            )
+        elif lost:
+            why = f"{lost} partitions have no majority without node {node_id}: start it again"
+        else:
+            return
+        raise RequestRefused("OPERATION_CONFLICT", f"{why}, or force its removal ({loss})")
+
+    async def move_replica(
+        self, request: pb.MoveReplicaRequest, call: Call
+    ) -> pb.MoveReplicaResponse:
+        deadline = Deadline.of(call)
+        check_within("from_node_id", request.from_node_id, 1, NODE_ID_MAX)
+        check_within("to_node_id", request.to_node_id, 1, NODE_ID_MAX)
+        topic = await self._access.replicated_topic(request.topic, None, deadline)
+        self._router.group_id(topic, request.partition)
+        for node_id in (request.from_node_id, request.to_node_id):
+            self._member(node_id)
+        start = c.StartOperation(
+            kind=OperationKind.MOVE_REPLICA,
+            node_id=request.from_node_id,
+            to_node_id=request.to_node_id,
+            owner=topic.number,
+            partition=request.partition,
+        )
+        return pb.MoveReplicaResponse(operation=await self._start(lambda: start, deadline))
+
+    async def redrive(self, request: pb.RedriveRequest, call: Call) -> pb.RedriveResponse:
+        """Carried out by RedriveCoordinator. Raises RequestRefused: also when the source
+        that is named is no more, unless its dead letters are to be deleted."""
+        deadline = Deadline.of(call)
+        # A filter that this node does not know would widen the redrive.
+        refuse_unknown_fields(request, "request")
+        if request.HasField("selection"):
+            topic = await self._selected_topic(request, deadline)
+        else:
+            topic = await self._access.topic(request.dead_letter_topic, None, deadline)
+        wanted = pb.RedriveRequest()
+        wanted.CopyFrom(request)
+        wanted.dead_letter_topic = topic.name
+        if request.source_topic:
+            wanted.source_topic = full_name(request.source_topic)
+        elif request.source_subscription:
+            raise bad_request("source_topic", "is required with source_subscription")
+        # A redrive that does not write to the source needs no right on it, and must not reveal
+        # whether it exists.
+        is_hidden = not call.may_list(wanted.source_topic, request.source_subscription or None)
+        is_checked = not (request.discard or is_hidden)
+        if request.source_subscription and is_checked:
+            wanted_id = request.source_subscription_id or None
+            await self._access.subscription(
+                request.source_topic, request.source_subscription, wanted_id, deadline
+            )
+        elif request.source_topic and is_checked:
+            await self._access.topic(request.source_topic, None, deadline)
+        steps_total = await self._moves.prepare(topic, wanted, deadline)
+        if wanted.ByteSize() > REDRIVE_BYTES_MAX:
+            text = (
+                f"has {wanted.ByteSize()} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
+            )
+            raise bad_request("key", text)
+        start = c.StartOperation(
+            kind=OperationKind.REDRIVE,
+            owner=topic.number,
+            arguments=encode_arguments(wanted),
+            steps_total=steps_total,
+        )
+        return pb.RedriveResponse(operation=await self._start(lambda: start, deadline))
+
+    async def _selected_topic(self, request: pb.RedriveRequest, deadline: Deadline) -> Topic:
+        """Validates a selection and returns its dead-letter topic."""
+        selection = request.selection
+        refuse_unknown_fields(selection, "selection")
+        if request.dead_letter_topic:
+            raise bad_request("dead_letter_topic", "must be empty: name the topic in the selection")
+        if not selection.records and not selection.HasField("reason"):
+            raise bad_request("selection", "needs records or a reason")
+        check_within("selection.records", len(selection.records), 0, SELECTED_RECORDS_MAX)
+        topic = await self._access.topic(selection.dead_letter_topic, None, deadline)
+        for record in selection.records:
+            self._router.group_id(topic, record.partition)
+            check_within("selection.records.offset", record.offset, 0, OFFSET_MAX)
+        await ask_each(self._access.catalog.members(), self._check_knows_selections)
+        return topic
+
+    async def _check_knows_selections(self, member: Member) -> None:
+        """Rejects a selection during an upgrade. For nodes that are down, see selection.py."""
+        node_id = member.node_id
+        if node_id == self._cluster.node_id or not self._cluster.is_alive(node_id):
+            return
+        try:
+            await self._cluster.calls.ask(
+                node_id, _KNOWS_SELECTIONS, Empty(), timeout_s=_PROBE_TIMEOUT_S
+            )
+        except PeerError as error:
+            if error.code == "UNIMPLEMENTED":
+                raise RequestRefused(
+                    "FEATURE_NOT_ENABLED",
+                    f"node {node_id} runs an older version that cannot redrive a selection:"
+                    " upgrade it, then try again",
+                    feature="redrive_selection",
+                ) from error
+
+    async def recover_partition(
+        self, request: pb.RecoverPartitionRequest, call: Call
+    ) -> pb.RecoverPartitionResponse:
+        """What may be lost is noted first; of the controller's group when it can note it again."""
+        deadline = Deadline.of(call)
+        lost_nodes = tuple(request.lost_node_ids)
+        group_id = CONTROLLER_GROUP_ID
+        if request.topic:
+            if lost_nodes:
+                raise bad_request("lost_node_ids", "are for the controller: remove these nodes")
+            if not await self._access.fresh(deadline):
+                text = "the controller has no leader, and knows who was removed: recover it first"
+                raise RequestRefused("OPERATION_CONFLICT", text)
+            topic = await self._access.replicated_topic(request.topic, None, deadline)
+            group_id = self._router.group_id(topic, request.partition)
+        elif request.partition:
+            raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
+        note = c.NoteRecovery(group_id=group_id)
+        recovery = self._cluster.recovery
+        try:
+            node_id = await recovery.choose(group_id, lost_nodes=lost_nodes)
+            if request.topic:
+                await self._access.command(lambda: note, c.Done, deadline)
+            await recovery.go_on(group_id, node_id)
+        except RecoveryRefused as error:
+            raise RequestRefused("OPERATION_CONFLICT", str(error)) from error
+        await self._router.hold(group_id, deadline)
+        if not request.topic:
+            await self._access.command(lambda: note, c.Done, deadline)
+        return pb.RecoverPartitionResponse(leader=self._router.leader(group_id))
+
+    def _member(self, node_id: int) -> Member:
+        """Raises RequestRefused NODE_NOT_FOUND."""
+        member = self._access.catalog.member(node_id)
+        if member is None or member.parent_id:
+            raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {node_id}")
+        return member
+
+    async def _start(
+        self, make: Callable[[], c.StartOperation], deadline: Deadline
+    ) -> pb.Operation:
+        reply = await self._access.command(make, c.OperationStarted, deadline)
+        return operation_message(self._operation(reply.operation_id))
+
+    # --- watching --------------------------------------------------------------------------------
+
+    async def get_operation(
+        self, request: pb.GetOperationRequest, call: Call
+    ) -> pb.GetOperationResponse:
+        check_within("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
+        deadline = Deadline.of(call, wait_ms=request.wait_ms)
+        is_fresh = await self._access.fresh(deadline)
+        row = found(lambda: self._operation(request.operation_id), is_fresh=is_fresh)
+        if request.HasField("known_version"):
+            wait_s = min(request.wait_ms / 1000, deadline.left_s())
+            row = await self._news(row, request.known_version, wait_s)
+        operation = operation_message(row)
+        if not is_fresh and row.state == OperationState.RUNNING:
+            operation.progress = "waits for the controller, which has no leader"
+        return pb.GetOperationResponse(operation=operation)
+
+    async def cancel_operation(
+        self, request: pb.CancelOperationRequest, call: Call
+    ) -> pb.CancelOperationResponse:
+        """Raises RequestRefused OPERATION_NOT_FOUND, OPERATION_CONFLICT."""
+        deadline = Deadline.of(call)
+        await self._access.current(deadline)
+        row = self._operation(request.operation_id)
+        if row.state == OperationState.RUNNING:
+            if row.kind not in _CANCELLABLE:
+                text = f"{row.operation_id} is of a kind that goes on until it has ended"
+                raise RequestRefused("OPERATION_CONFLICT", text)
+            finish = c.FinishOperation(
+                operation_id=row.operation_id, state=OperationState.CANCELLED
+            )
+            try:
+                await self._access.command(lambda: finish, c.Done, deadline)
+            except RequestRefused:
+                if self._operation(row.operation_id).state == OperationState.RUNNING:
+                    raise  # else it has just ended by itself
+        return pb.CancelOperationResponse(
+            operation=operation_message(self._operation(row.operation_id))
+        )
+
+    async def _news(self, row: Operation, known_version: int, wait_s: float) -> Operation:
+        """As soon as its version is above the known one, or as it is when the time is up."""
+        try:
+            async with asyncio.timeout(wait_s):
+                while row.version <= known_version:
+                    await self._access.controller.shows(self._access.catalog.version + 1)
+                    row = self._operation(row.operation_id)
+        except TimeoutError:
+            pass
+        return row
+
+    def _operation(self, operation_id: str) -> Operation:
+        """Raises RequestRefused OPERATION_NOT_FOUND."""
+        row = self._access.catalog.operation(operation_id)
+        if row is None:
+            raise RequestRefused(
+                "OPERATION_NOT_FOUND", f"there is no operation {operation_id[:100]!r}"
+            )
+        return row
+
+    async def list_operations(
+        self, request: pb.ListOperationsRequest, call: Call
+    ) -> pb.ListOperationsResponse:
+        size, after = page_size(request.page_size), after_of(request.page_token)
+        if after is not None and not after.isdecimal():
+            raise bad_request(
+                "page_token", f"{request.page_token!r} is no page token of ListOperations"
+            )
+        await self._access.fresh(Deadline.of(call))
+        catalog = self._access.catalog
+        rows = catalog.running_operations() if request.running_only else catalog.operations()
+        rows = [row for row in rows if call.may_list(row.owner_name or None)]
+        if request.topic:
+            topic = catalog.topic_by_name(full_name(request.topic))
+            rows = [row for row in rows if topic is not None and row.owner == topic.number]
+        rest = [row for row in reversed(rows) if after is None or row.number < int(after)]
+        token = token_of(str(rest[size - 1].number)) if len(rest) > size else ""
+        return pb.ListOperationsResponse(
+            operations=map(operation_message, rest[:size]), next_page_token=token
+        )
+
+
+async def _confirm(request: Empty) -> Empty:
+    return request

@@ -1,0 +1,223 @@
+"""What only a partition's leader can tell of it, as operations that run there. Each confirms its
+leadership first: what was acknowledged to anybody before the question is in the answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+
+from cluster.api import Cluster, Group
+from node.base.records.batches import cut
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.errors import RequestRefused
+from node.log.read.held_back import await_transactions, removal_blocked
+from node.log.read.offsets import out_of_range
+from node.log.redis_streams.index import shown_id
+from node.partition.commands import Trim, Trimmed
+from node.partition.coordinator.rows import transaction_id
+from node.partition.machine import PartitionMachine
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.workers import worker_of
+from node.store.replica.local import LocalReplica
+from node.store.replica.open_transactions import listed_transactions
+from node.store.replica.store import PartitionStore
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import records_pb2
+
+_EVER_MS = 2**63  # after any log time
+_BUCKETS_AT_ONCE = 16
+
+
+class PartitionViews:
+    """One per node."""
+
+    def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
+        self._cluster = cluster
+        self._router = router
+        self.describe = router.offer(
+            "partition.describe", pb.DescribeTopicRequest, pb.PartitionDescription, self._describe
+        )
+        self.record = router.offer(
+            "partition.record", pb.GetRecordRequest, pb.GetRecordResponse, self._record
+        )
+        self.producers = router.offer(
+            "partition.producers",
+            pb.ListProducersRequest,
+            pb.ListProducersResponse,
+            self._producers,
+        )
+        self.delete = router.offer(
+            "partition.delete_records",
+            pb.DeleteRecordsRequest,
+            pb.DeleteRecordsResponse,
+            self._delete,
+            changes=True,
+        )
+
+    # --- describe --------------------------------------------------------------------------------
+
+    async def _describe(
+        self, local: LocalReplica, request: pb.DescribeTopicRequest
+    ) -> pb.PartitionDescription:
+        await local.group.read_index()
+        group, store, machine = local.group, local.store, local.store.machine
+        oldest_id_ms = machine.dedup.oldest_log_time_ms
+        return pb.PartitionDescription(
+            partition=local.partition,
+            leader=self._router.leader(local.group_id),
+            replicas=self._replicas(group),
+            earliest_offset=machine.first_offset,
+            latest_offset=machine.next_offset,
+            record_count=machine.count_records(),
+            stored_bytes=store.stored_bytes(),
+            commit_index=group.commit_index,
+            applied_index=group.applied_index,
+            producer_count=machine.producers.count,
+            dedup_count=machine.dedup.count,
+            dedup_span_ms=0 if oldest_id_ms is None else store.stamp().log_time_ms - oldest_id_ms,
+            last_append_time_ms=_last_append_time_ms(store),
+            stable_offset=machine.stable_offset,
+            open_transaction_count=len(machine.transactions.open),
+            open_transactions=listed_transactions(local),
+        )
+
+    def _replicas(self, group: Group) -> list[pb.ReplicaInfo]:
+        """By node id, as the leader knows them."""
+        configuration = group.configuration
+        voters = (*configuration.voters, *configuration.voters_outgoing)
+        infos = []
+        for replica_id in configuration.members():
+            node_id = self._cluster.node_of(replica_id)
+            if replica_id not in voters and self._router.catalog.member(node_id) is None:
+                continue  # It only holds the place of a replica until there is a node for one.
+            alive = self._cluster.is_alive(node_id)
+            infos.append(
+                pb.ReplicaInfo(
+                    node_id=self._router.catalog.machine_of(node_id),
+                    worker=worker_of(self._router.catalog, node_id),
+                    replica_id=replica_id,
+                    role=pb.REPLICA_ROLE_VOTER if replica_id in voters else pb.REPLICA_ROLE_LEARNER,
+                    match_index=group.match_index(replica_id),
+                    alive=alive,
+                    in_sync=alive and group.is_in_sync(replica_id),
+                )
+            )
+        return sorted(infos, key=lambda info: (info.node_id, info.replica_id))
+
+    # --- one record ------------------------------------------------------------------------------
+
+    async def _record(
+        self, local: LocalReplica, request: pb.GetRecordRequest
+    ) -> pb.GetRecordResponse:
+        """Raises RequestRefused RECORD_NOT_FOUND, OFFSET_OUT_OF_RANGE, CorruptEntry, CorruptRow."""
+        offset, machine = request.offset, local.store.machine
+        if offset >= machine.stable_offset:  # what is applied may be read without asking anybody
+            await local.group.read_index()
+        earliest, latest = machine.first_offset, machine.next_offset
+        if offset >= latest:
+            raise out_of_range(local.partition, offset, earliest=earliest, latest=latest)
+        is_compacted = machine.compacted.bits(offset, 1)
+        if offset >= machine.stable_offset and not is_compacted:
+            text = f"record {offset} waits for the transaction at offset {machine.stable_offset}"
+            raise RequestRefused(
+                "RECORD_NOT_FOUND", text, earliest_offset=earliest, latest_offset=latest
+            )
+        found = local.store.read(offset, bytes_max=0)
+        is_trimmed = offset < earliest or not found or found[0].row.base_offset > offset
+        if is_trimmed or is_compacted or not machine.redrives.present(offset, 1):
+            cause = "trimmed" if is_trimmed else "redriven or purged"
+            raise RequestRefused(
+                "RECORD_NOT_FOUND",
+                f"record {offset} was {_removal(machine) if is_compacted else cause}",
+                earliest_offset=earliest,
+                latest_offset=latest,
+            )
+        row, place = found[0].row, offset - found[0].row.base_offset
+        single = cut(found[0].batch, first=place, last=place, uncompressed_bytes_max=BYTES_LIMIT)
+        return pb.GetRecordResponse(
+            partition=local.partition,
+            offset=offset,
+            append_time_ms=row.append_time_ms,
+            entry_id=shown_id(local.store, row, offset),
+            record=records_pb2.RecordBatch.FromString(single).records.records[0],
+            leader_epoch=local.group.term,
+        )
+
+    async def _delete(
+        self, local: LocalReplica, request: pb.DeleteRecordsRequest
+    ) -> pb.DeleteRecordsResponse:
+        """`before` has this partition's."""
+        store, end = local.store, request.before[0].offset
+        await local.group.read_index()  # A new leader may not have applied all records yet.
+        if not await await_transactions(store, lambda: store.machine.stable_offset < end):
+            raise removal_blocked(store.machine)
+        trim = Trim(store.stamp(), end, is_purge=True)
+        trimmed = await propose(local, trim)
+        assert isinstance(trimmed, Trimmed), f"{trimmed!r} to a Trim"
+        response = pb.DeleteRecordsResponse(deleted_records=trimmed.records)
+        response.earliest.add(partition=local.partition, offset=trimmed.first_offset)
+        return response
+
+    # --- producers -------------------------------------------------------------------------------
+
+    async def _producers(
+        self, local: LocalReplica, request: pb.ListProducersRequest
+    ) -> pb.ListProducersResponse:
+        """`page_size` of those with an id above `page_token`; `next_page_token` if there are
+        more."""
+        await local.group.read_index()
+        producers, now_ms = local.store.machine.producers, local.store.stamp().log_time_ms
+        after, ids = int(request.page_token), list[int]()
+        for bucket in range(producers.bucket_count):
+            ids += [i for i in producers.idle_in(bucket, _EVER_MS) if i > after]
+            if bucket % _BUCKETS_AT_ONCE == 0:
+                await asyncio.sleep(0)  # there may be 100,000
+        # The next transaction can open before the last has ended here, so the oldest must win.
+        transactions = reversed(local.store.machine.transactions.open.values())
+        oldest = {one.ref.producer_id: one for one in transactions}
+        ids += [i for i in oldest if i > after and producers.get(i) is None]
+        chosen = heapq.nsmallest(request.page_size, ids)
+        response = pb.ListProducersResponse()
+        if len(ids) > len(chosen):
+            response.next_page_token = str(chosen[-1])
+        for producer_id in chosen:
+            known, transaction = producers.get(producer_id), oldest.get(producer_id)
+            if known is None and transaction is None:
+                continue  # expired meanwhile
+            info = response.producers.add(
+                partition=local.partition, producer_id=producer_id, name=self._name(producer_id)
+            )
+            if transaction is not None:
+                info.transaction_id = transaction_id(producer_id, transaction.ref.number)
+                info.idle_ms = max(0, now_ms - transaction.opened_log_ms)
+                if transaction.first_offset is not None:
+                    info.transaction_first_offset = transaction.first_offset
+            if known is not None:
+                info.epoch, info.idle_ms = known.epoch, max(0, now_ms - known.log_time_ms)
+                if known.last_offset >= 0:
+                    info.last_sequence, info.last_offset = (
+                        known.next_sequence - 1,
+                        known.last_offset,
+                    )
+        return response
+
+    def _name(self, producer_id: int) -> str:
+        named = self._router.catalog.producer_by_id(producer_id)
+        return named.name if named is not None else ""
+
+
+def _removal(machine: PartitionMachine) -> str:
+    """The set of removed offsets does not say which of the two causes applies to one."""
+    causes = {
+        "aborted with its transaction": machine.transactions.removals,
+        "removed by compaction": machine.compaction_serial,
+        "deleted by a Redis client": machine.compaction_serial and machine.entries.writers,
+    }
+    return " or ".join(text for text, count in causes.items() if count)
+
+
+def _last_append_time_ms(store: PartitionStore) -> int:
+    """0 = there is no record."""
+    row = store.find(store.machine.compacted.skip_back(store.machine.next_offset - 1))
+    return row.append_time_ms if row is not None else 0

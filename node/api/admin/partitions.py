@@ -1,0 +1,191 @@
+"""AdminService: what partitions hold, asked from their leaders."""
+
+from __future__ import annotations
+
+from cluster.api import Cluster
+from node.api.admin.partition_views import PartitionViews
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.fan_out import ask_all
+from node.base.rpc.paging import page_size
+from node.delivery.subscriptions.partition_pages import chosen_partitions, partition_page
+from node.log.read.offsets import Offsets, check_queries
+from node.log.read.request import check_message_bytes
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.public_rows import topic_info
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.workers import worker_of
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import TIME_BY_APPENDED, StartPosition
+
+OFFSET_QUERIES_MAX = 10_000
+# A partition without a leader does not keep the others' descriptions waiting longer.
+DESCRIBE_S = 2.0
+
+
+class AdminPartitions:
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        *,
+        offsets: Offsets,
+        views: PartitionViews,
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._access = access
+        self._offsets = offsets
+        self._views = views
+
+    # --- describe --------------------------------------------------------------------------------
+
+    async def describe_topic(
+        self, request: pb.DescribeTopicRequest, call: Call
+    ) -> pb.DescribeTopicResponse:
+        deadline = Deadline.of(call)
+        topic_id = request.topic_id if request.HasField("topic_id") else None
+        topic = await self._access.replicated_topic(request.name, topic_id, deadline)
+        within = Deadline(min(DESCRIBE_S, deadline.left_s()))
+        nothing = pb.DescribeTopicRequest()
+        chosen = chosen_partitions(topic, request.partitions)
+        group_ids = [topic.group_ids[partition] for partition in chosen]
+        answers = await self._router.ask_all(group_ids, self._views.describe, nothing, within)
+        partitions = [
+            self._without_leader(topic, partition, answer)
+            if isinstance(answer, RequestRefused)
+            else answer
+            for partition, answer in zip(chosen, answers, strict=True)
+        ]
+        for group_id, description in zip(group_ids, partitions, strict=True):
+            group = self._access.catalog.group(group_id)
+            if group is not None and group.recovered_at_ms:
+                description.recovered_at_ms = group.recovered_at_ms
+        return pb.DescribeTopicResponse(
+            topic=topic_info(topic),
+            partitions=partitions,
+            subscriptions=[row.name for row in self._access.catalog.subscriptions_of(topic.number)],
+        )
+
+    def _without_leader(
+        self, topic: Topic, partition: int, refused: RequestRefused
+    ) -> pb.PartitionDescription:
+        """Where its replicas are, as the catalog knows: that is what an operator looks for now."""
+        group = self._access.catalog.group(topic.group_ids[partition])
+        description = pb.PartitionDescription(partition=partition, error=refused.error)
+        catalog = self._access.catalog
+        replicas = group.replicas if group else ()
+        for replica in sorted(replicas, key=lambda one: catalog.machine_of(one.node_id)):
+            voters = group.observed.voters if group else ()
+            if replica.replica_id not in voters and catalog.member(replica.node_id) is None:
+                continue  # It only holds the place of a replica until there is a node for one.
+            description.replicas.add(
+                node_id=catalog.machine_of(replica.node_id),
+                worker=worker_of(catalog, replica.node_id),
+                replica_id=replica.replica_id,
+                role=pb.REPLICA_ROLE_VOTER
+                if replica.replica_id in voters
+                else pb.REPLICA_ROLE_LEARNER,
+                alive=self._cluster.is_alive(replica.node_id),
+            )
+        return description
+
+    # --- offsets, records ------------------------------------------------------------------------
+
+    async def list_offsets(
+        self, request: pb.ListOffsetsRequest, call: Call
+    ) -> pb.ListOffsetsResponse:
+        deadline = Deadline.of(call)
+        queries = request.queries
+        if not 1 <= len(queries) <= OFFSET_QUERIES_MAX:
+            raise bad_request(
+                "queries", f"{len(queries)} given, 1 to {OFFSET_QUERIES_MAX} are allowed"
+            )
+        check_queries(queries, request.by)
+        topic_id = request.topic_id if request.HasField("topic_id") else None
+        topic = await self._router.topic(request.topic, topic_id, deadline)
+        results = await self._offsets.of_topic(topic, queries, request.by, deadline)
+        return pb.ListOffsetsResponse(results=results)
+
+    async def get_record(self, request: pb.GetRecordRequest, call: Call) -> pb.GetRecordResponse:
+        """Raises RequestRefused."""
+        bytes_max = check_message_bytes(request.max_message_bytes)
+        deadline = Deadline.of(call)
+        topic_id = request.topic_id if request.HasField("topic_id") else None
+        topic = await self._router.topic(request.topic, topic_id, deadline)
+        group_id = self._router.group_id(topic, request.partition)
+        response = await self._router.ask(group_id, self._views.record, request, deadline)
+        response.topic_id = topic.topic_id
+        size = response.ByteSize()
+        if size > bytes_max:
+            text = f"the answer has {size} bytes, more than max_message_bytes: {bytes_max}"
+            raise RequestRefused("RECORD_TOO_LARGE", text)
+        return response
+
+    async def delete_records(
+        self, request: pb.DeleteRecordsRequest, call: Call
+    ) -> pb.DeleteRecordsResponse:
+        """Nothing goes before it is known that all offsets are there. Raises RequestRefused;
+        OUTCOME_UNKNOWN when a partition did not answer: the same again deletes the rest. A
+        partition with an open transaction below its offset refuses with OPERATION_CONFLICT."""
+        deadline = Deadline.of(call)
+        if not request.before:
+            raise bad_request("before", "is required: records below these offsets are deleted")
+        if len({at.partition for at in request.before}) < len(request.before):
+            raise bad_request("before", "names a partition twice")
+        queries = [
+            pb.OffsetQuery(partition=at.partition, start=StartPosition(offset=at.offset))
+            for at in request.before
+        ]
+        topic_id = request.topic_id if request.HasField("topic_id") else None
+        topic = await self._router.topic(request.topic, topic_id, deadline)
+        for result in await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline):
+            if result.HasField("error"):
+                raise RequestRefused.from_error(result.error)
+
+        async def ask(at: pb.PartitionOffset) -> pb.DeleteRecordsResponse:
+            asked = pb.DeleteRecordsRequest(before=[at])
+            group_id = topic.group_ids[at.partition]
+            return await self._router.ask(group_id, self._views.delete, asked, deadline)
+
+        response = pb.DeleteRecordsResponse()
+        answers = await ask_all(list(request.before), ask)
+        for at, answer in zip(request.before, answers, strict=True):
+            if isinstance(answer, RequestRefused):
+                if answer.reason == "OPERATION_CONFLICT":
+                    text = (
+                        f"nothing was deleted in partition {at.partition}: {answer.error.message}"
+                    )
+                    raise RequestRefused("OPERATION_CONFLICT", text) from answer
+                text = f"some records may be deleted, others not: {answer}"
+                raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from answer
+            response.earliest.extend(answer.earliest)
+            response.deleted_records += answer.deleted_records
+        return response
+
+    # --- producers -------------------------------------------------------------------------------
+
+    async def list_producers(
+        self, request: pb.ListProducersRequest, call: Call
+    ) -> pb.ListProducersResponse:
+        deadline = Deadline.of(call)
+        size = page_size(request.page_size)
+        topic = await self._access.topic(request.topic, None, deadline)
+
+        async def ask(partition: int, after: int, count: int) -> tuple[list[pb.ProducerInfo], int]:
+            wanted = pb.ListProducersRequest(page_size=count, page_token=str(after))
+            group_id = topic.group_ids[partition]
+            answer = await self._router.ask(group_id, self._views.producers, wanted, deadline)
+            return list(answer.producers), int(answer.next_page_token or 0)
+
+        found, token = await partition_page(
+            topic,
+            request.partition if request.HasField("partition") else None,
+            ask,
+            id_of=lambda producer: producer.producer_id,
+            size=size,
+            page_token=request.page_token,
+        )
+        return pb.ListProducersResponse(producers=found, next_page_token=token)

@@ -1,0 +1,79 @@
+"""Raises topics to their pending replication factor while this node leads the controller."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from cluster import features
+from cluster.api import Cluster
+from cluster.controller.commands import Done
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.topics.apply import may_raise_replication
+from node.store.metadata.topics.commands import RaiseReplication
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.replication import pending_factor
+
+logger = logging.getLogger(__name__)
+
+_TOPICS_PER_COMMAND = 200
+_TIMEOUT_S, _RETRY_S = 30.0, 1.0
+_PAUSE_S_PER_TOPIC = 0.000_2  # Checking a topic takes microseconds, so this bounds the CPU share.
+
+
+class PendingReplication:
+    """Changes only the factor. The reconciler then adds the replicas, a few at a time."""
+
+    def __init__(self, cluster: Cluster, access: CatalogAccess, tasks: TaskGroup) -> None:
+        self._cluster = cluster
+        self._access = access
+        self._woken = asyncio.Event()
+        cluster.on_change(lambda _changes: self._wake())
+        cluster.machine.on_leadership(lambda _term, _is_leader: self._wake())
+        tasks.start(self._run(), name="pending replication")
+
+    def _wake(self) -> None:
+        if self._cluster.machine.is_leader:
+            self._woken.set()
+
+    async def _run(self) -> None:
+        while True:
+            await self._woken.wait()
+            self._woken.clear()
+            try:
+                await self.raise_due(Deadline(_TIMEOUT_S))
+            except RequestRefused as refused:
+                logger.warning("raising replication factors was interrupted: %s", refused)
+                await asyncio.sleep(_RETRY_S)
+                self._wake()
+            await asyncio.sleep(self._access.catalog.topic_count * _PAUSE_S_PER_TOPIC)
+
+    async def raise_due(self, deadline: Deadline) -> None:
+        """Raises every factor that the cluster allows. Any node may call it. Raises
+        RequestRefused."""
+        while due := self._due():
+            await self._raise_some(due, deadline)
+
+    def _due(self) -> list[Topic]:
+        catalog = self._access.catalog
+        if catalog.counters.machine_version < features.PENDING_REPLICATION:
+            return []
+        return [
+            topic
+            for topic in catalog.topics(with_internal=True)
+            if may_raise_replication(catalog, topic, pending_factor(topic))
+        ]
+
+    async def _raise_some(self, due: list[Topic], deadline: Deadline) -> None:
+        factor = pending_factor(due[0])
+        topics = [topic for topic in due if pending_factor(topic) == factor][:_TOPICS_PER_COMMAND]
+        command = RaiseReplication(
+            topic_ids=tuple(topic.topic_id for topic in topics),
+            settings_versions=tuple(topic.settings_version for topic in topics),
+            replication_factor=factor,
+        )
+        await self._access.command(lambda: command, Done, deadline)
+        logger.info("raised the replication factor of %d topics to %d", len(topics), factor)

@@ -1,0 +1,144 @@
+"""Places partitions on the nodes that a caller names, and reports the replicas of this node."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Cluster
+from cluster.controller import commands as c
+from cluster.controller.catalog import Catalog
+from cluster.controller.model import MemberState
+from cluster.controller.plan import assign_groups
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each
+from node.log.topics import AdminTopics
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
+from node.store.storage.disk_watch import DiskRoom
+from node.v1 import definitions_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+
+class AdminPlacement:
+    """Sets the desired replicas of partitions. Their leaders then carry out the moves."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        *,
+        topics: AdminTopics,
+        disk: DiskRoom,
+    ) -> None:
+        self.disk = disk
+        self._cluster = cluster
+        self._router = router
+        self._access = access
+        self._topics = topics
+
+    async def reassign_replicas(self, request: own.ReassignReplicasRequest, call: Call) -> Empty:
+        """Starts the moves. They are not operations, of which only 100 can run at a time."""
+        deadline, factor = Deadline.of(call), request.replication_factor
+        if request.validate_only:
+            self.completed(request.assignments, factor)
+            return Empty()
+        topic = self._access.topic_here(request.topic, request.topic_id)
+        placed = self.completed(request.assignments, factor, topic)
+        if factor != topic.replication_factor:
+            if len(placed) < topic.partitions:
+                text = f"the partitions or the replication factor of {topic.name} have just changed"
+                raise RequestRefused("OPERATION_CONFLICT", text)
+            # The controller would undo an assignment that does not have the topic's factor. If this
+            # node fails after the alteration, the controller chooses the remaining nodes.
+            config = pb.TopicConfig(replication_factor=factor)
+            alter = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, config=config)
+            await self._topics.alter_topic(alter, call)
+
+        async def move(pair: tuple[own.ReplicaAssignment, tuple[int, ...]]) -> None:
+            partition, node_ids = pair[0].partition, pair[1]
+
+            def make() -> c.SetDesiredReplicas:
+                self._check(partition, node_ids, topic)  # A node may have been drained meanwhile.
+                group_id = topic.group_ids[partition]
+                return c.SetDesiredReplicas(group_id=group_id, generation=0, node_ids=node_ids)
+
+            await self._access.command(make, c.DesiredReplicas, deadline)
+
+        await ask_each(list(zip(request.assignments, placed, strict=True)), move)
+        return Empty()
+
+    def completed(
+        self, assignments: Sequence[own.ReplicaAssignment], factor: int, topic: Topic | None = None
+    ) -> list[tuple[int, ...]]:
+        """Checks the assignments, and adds nodes until each has `factor`. Raises RequestRefused.
+
+        Without a topic, the partitions are new.
+        """
+        if len(assignments) > PARTITIONS_PER_TOPIC_MAX:
+            text = f"a topic may have {PARTITIONS_PER_TOPIC_MAX} partitions"
+            raise RequestRefused("BAD_CONFIG", text, violations=[("config.partitions", text)])
+        placed = [tuple(one.node_ids) for one in assignments]
+        for one, node_ids in zip(assignments, placed, strict=True):
+            self._check(one.partition, node_ids, topic)
+        if all(len(node_ids) >= factor for node_ids in placed):
+            return placed
+        catalog = self._access.catalog
+        zones = {member.node_id: member.zone for member in catalog.members()}
+        try:
+            proposed = assign_groups(
+                catalog,
+                partitions=len(placed),
+                replication_factor=factor,
+                rotation=catalog.numbers.next_topic,
+                homes=frozenset(filter(self._cluster.has_room, zones)),
+                alive=frozenset(filter(self._cluster.is_alive, zones)),
+            )
+        except ValueError as error:
+            raise RequestRefused("NOT_ENOUGH_NODES", str(error)) from error
+        return [
+            _filled(node_ids, proposed[at * factor : (at + 1) * factor], catalog, zones)
+            for at, node_ids in enumerate(placed)
+        ]
+
+    def local_bytes(self, topic: Topic) -> dict[int, int]:
+        """Returns the stored bytes of each partition that has a replica on this node."""
+        replicas = enumerate(map(self._router.local, topic.group_ids))
+        return {number: local.store.stored_bytes() for number, local in replicas if local}
+
+    def _check(self, partition: int, node_ids: tuple[int, ...], topic: Topic | None) -> None:
+        catalog = self._access.catalog
+        group = None if topic is None else catalog.group(self._router.group_id(topic, partition))
+        if not node_ids or len(set(node_ids)) < len(node_ids):
+            raise _bad_assignment(partition, "name at least one node, and none twice")
+        for node_id in node_ids:
+            member = catalog.member(node_id)
+            if member is None:
+                raise _bad_assignment(partition, f"the cluster has no node {node_id}")
+            stays = group is not None and node_id in group.desired_nodes()
+            if member.state != MemberState.ACTIVE and not stays:
+                raise _bad_assignment(partition, f"node {node_id} is {member.state.name.lower()}")
+            if member.is_retiring and not stays:
+                raise _bad_assignment(partition, f"worker {node_id} is retiring")
+        if len(set(map(catalog.machine_of, node_ids))) < len(node_ids):
+            raise _bad_assignment(partition, "two replicas cannot be on workers of the same node")
+
+
+def _filled(
+    node_ids: tuple[int, ...], proposed: tuple[int, ...], catalog: Catalog, zones: dict[int, str]
+) -> tuple[int, ...]:
+    """Adds proposed nodes, from unused zones first, until there are as many as were proposed."""
+    used = [zones[node_id] for node_id in node_ids]
+    taken = set(map(catalog.machine_of, node_ids))
+    free = [node_id for node_id in proposed if catalog.machine_of(node_id) not in taken]
+    free.sort(key=lambda node_id: used.count(zones[node_id]))
+    return (*node_ids, *free)[: len(proposed)]
+
+
+def _bad_assignment(partition: int, why: str) -> RequestRefused:
+    text = f"partition {partition}: {why}"
+    return RequestRefused("BAD_CONFIG", text, violations=[("assignments", text)])

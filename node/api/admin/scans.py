@@ -1,0 +1,101 @@
+"""Reads a topic in bounded pages, one partition after another."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.delivery.subscriptions.partition_pages import place_of, place_token
+from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.v1 import monitoring_pb2 as own
+from quorumq.channel import Q, R
+from quorumq.v1 import admin_pb2 as pb
+
+PARTITIONS_PER_PAGE = 64
+# A leader stops reading after this time, well before the router would repeat the request.
+STEP_S = 1.0
+# Reading a batch costs about as much as this many bytes, however small it is.
+BATCH_COST_BYTES = 2_048
+RECORDS_PER_TURN = 500
+OFFSET_MAX = 2**53 - 1
+
+_PAGE_S = 2.0
+_LEADER_S = 2.5
+_ELECTION_S = 0.3
+_UNAVAILABLE = ("NO_LEADER", "FEATURE_NOT_ENABLED")
+
+
+@dataclass(slots=True)
+class ScanPage:
+    """Holds the answers of the partitions that one call has read."""
+
+    answers: list[own.ScanResponse]
+    next_page_token: str = ""
+
+
+async def ask_briefly(
+    router: PartitionRouter,
+    group_id: int,
+    operation: PartitionOperation[Q, R],
+    request: Q,
+    deadline: Deadline,
+) -> R | RequestRefused:
+    """Returns the leader's answer, or why there is none, without waiting for a long outage."""
+    wait_s = _LEADER_S if router.reaches_leader(group_id) else _ELECTION_S
+    try:
+        return await router.ask(
+            group_id, operation, request, Deadline(min(wait_s, deadline.left_s()))
+        )
+    except RequestRefused as refused:
+        if refused.reason not in _UNAVAILABLE:
+            raise
+        return refused
+
+
+async def scan_page(
+    router: PartitionRouter,
+    topic: Topic,
+    operation: PartitionOperation[own.ScanRequest, own.ScanResponse],
+    request: own.ScanRequest,
+    *,
+    partitions: Sequence[int],
+    page_token: str,
+    deadline: Deadline,
+) -> ScanPage:
+    """Reads partitions in the given order until a limit of `request`, which it counts down, ends.
+
+    A partition that does not answer is skipped, and its range carries the error.
+    """
+    first, position = place_of(page_token)
+    if first >= len(partitions) or position > OFFSET_MAX:
+        raise bad_request("page_token", "does not belong to this request")
+    request.position = position
+    page, within = ScanPage([]), Deadline(min(_PAGE_S, deadline.left_s() / 2))
+    is_search = request.WhichOneof("wanted") is not None
+    for index in range(first, len(partitions)):
+        group_id = topic.group_ids[partitions[index]]
+        answer = await ask_briefly(router, group_id, operation, request, deadline)
+        if isinstance(answer, RequestRefused):
+            skipped = pb.ScannedRange(partition=partitions[index], error=answer.error)
+            answer = own.ScanResponse(range=skipped)
+        page.answers.append(answer)
+        scanned = answer.range
+        if scanned.remaining_records:
+            position = scanned.first_offset if is_search else scanned.end_offset
+            page.next_page_token = place_token(index, position)
+            break
+        request.position = 0
+        request.records_max = max(0, request.records_max - scanned.scanned_records)
+        request.bytes_max = max(0, request.bytes_max - answer.scanned_bytes)
+        request.matches_max -= len(answer.offsets)
+        has_budget = request.records_max and request.bytes_max and within.left_s()
+        is_full = len(page.answers) == PARTITIONS_PER_PAGE or (
+            is_search and not request.matches_max
+        )
+        if index + 1 < len(partitions) and (is_full or not has_budget):
+            page.next_page_token = place_token(index + 1, 0)
+            break
+    return page

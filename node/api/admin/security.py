@@ -1,0 +1,187 @@
+"""Lists the calls of SecurityService, each with the permission that it needs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import TypeVar
+
+from google.protobuf.empty_pb2 import Empty
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.changes import admitted_change
+from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED
+from node.api.auth.authorizer import ALL_TOPICS
+from node.api.auth.messages import ENTRIES_MAX, acl_entry, acl_rules, quota_change
+from node.api.auth.permissions import Action, AuthMethod, Permission
+from node.api.auth.scram import SHA_256, SHA_512, SaltedPassword
+from node.api.auth.scram_admin import scram_iterations
+from node.api.auth.service import SecurityAdmin
+from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.security.model import (
+    CONSUMER_GROUP_PREFIX,
+    DEFAULT_PRINCIPAL,
+    TRANSACTIONAL_ID_PREFIX,
+    AclRule,
+    StoredQuota,
+)
+from node.v1.objects_pb2 import AuditedObject
+from quorumq.v1 import security_pb2 as pb
+
+__all__ = [
+    "ALL_TOPICS",
+    "CONSUMER_GROUP_PREFIX",
+    "DEFAULT_PRINCIPAL",
+    "ENTRIES_MAX",
+    "SHA_256",
+    "SHA_512",
+    "TRANSACTIONAL_ID_PREFIX",
+    "AclRule",
+    "SaltedPassword",
+    "SecurityApi",
+    "acl_entry",
+    "acl_rules",
+]
+
+Q = TypeVar("Q")
+
+_ADMINISTRATOR = Permission(Action.ADMIN)
+
+
+class SecurityApi:
+    """Offers each RPC of security.proto as `await api.security.rpc_name(request, context)`, and
+    further calls for the administrative requests of other protocols."""
+
+    def __init__(self, service: SecurityAdmin, admission: Admission) -> None:
+        self._service = service
+        self._admission = admission
+        query, change = admission.query, admission.change
+        self.who_am_i = query("WhoAmI", self._who_am_i, AUTHENTICATED)
+        self.create_user = change("CreateUser", service.create_user, ADMIN_CLUSTER)
+        self.alter_user = change("AlterUser", service.alter_user, _alter_user_rule)
+        self.delete_user = change("DeleteUser", service.delete_user, ADMIN_CLUSTER)
+        self.list_users = query("ListUsers", service.list_users, ADMIN_CLUSTER)
+        self.create_token = change("CreateToken", service.create_token, _create_token_rule)
+        self.revoke_token = change("RevokeToken", service.revoke_token, self._revoke_token_rule)
+        self.list_tokens = query("ListTokens", service.list_tokens, _list_tokens_rule)
+        self.grant_access = change("GrantAccess", service.grant_access, ADMIN_CLUSTER)
+        self.revoke_access = change("RevokeAccess", service.revoke_access, ADMIN_CLUSTER)
+        self.list_acls = query("ListAcls", service.list_acls, ADMIN_CLUSTER)
+        self.set_quota = change("SetQuota", service.set_quota, ADMIN_CLUSTER)
+        self.list_quotas = query("ListQuotas", service.list_quotas, ADMIN_CLUSTER)
+
+    async def held_permissions(
+        self, permissions: Iterable[Permission], context: RequestContext
+    ) -> list[Permission]:
+        """Returns those of the permissions that the caller has."""
+        with AS_REFUSALS, await self._admission.admit("WhoAmI", context):
+            return list(filter(context.has, permissions))
+
+    async def all_acls(self, operation: str, context: RequestContext) -> list[AclRule]:
+        await self._admit_reader(operation, context)
+        return list(self._admission.catalog.acls)
+
+    async def principal_quotas(self, context: RequestContext) -> list[StoredQuota]:
+        await self._admit_reader("ListQuotas", context)
+        return [quota for quota in self._admission.catalog.quotas.values() if quota.principal]
+
+    async def check_quota(self, request: pb.SetQuotaRequest, context: RequestContext) -> None:
+        """Authorizes and validates the request, but changes nothing."""
+        await self._admit_reader("SetQuota", context)
+        quota_change(request.quota)
+
+    async def scram_iterations(self, context: RequestContext) -> dict[str, dict[str, int]]:
+        """Returns the iterations by user and mechanism, for the users that have a verifier."""
+        await self._admit_reader("ListUsers", context)
+        users = sorted(self._admission.catalog.users.items())
+        return {name: found for name, user in users if (found := scram_iterations(user))}
+
+    async def set_scram_credentials(
+        self, user: str, credentials: Mapping[str, SaltedPassword | None], context: RequestContext
+    ) -> None:
+        """Sets credentials by mechanism, or deletes them for None. A missing user is created."""
+        changes = (f"{'set' if one else 'delete'} {name}" for name, one in credentials.items())
+        await admitted_change(
+            self._admission,
+            "AlterScramCredentials",
+            context,
+            audited=AuditedObject(kind=", ".join(changes), name=user),
+            needs=lambda: [_ADMINISTRATOR],
+            run=lambda: self._service.set_scram_credentials(user, credentials, context),
+        )
+
+    async def for_new_user(
+        self,
+        user: str,
+        change: Callable[[Q, RequestContext], Awaitable[object]],
+        request: Q,
+        context: RequestContext,
+    ) -> None:
+        """Makes a change that concerns a user, and creates the user without a password if it is
+        missing. Kafka's tools give rights and credentials in any order."""
+        try:
+            await change(request, context)
+            return
+        except RequestRefused as refused:
+            if refused.reason != "USER_NOT_FOUND":
+                raise
+        try:
+            await self.create_user(pb.CreateUserRequest(name=user), context)
+        except RequestRefused as refused:
+            if refused.reason != "ALREADY_EXISTS":
+                raise
+        await change(request, context)
+
+    async def _admit_reader(self, operation: str, context: RequestContext) -> None:
+        """Admits an administrator, and waits until this node's catalog is current."""
+        with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
+            await self._admission.authorize(ticket, Empty(), ADMIN_CLUSTER)
+            await self._service.catch_up(context)
+
+    async def _who_am_i(self, _: pb.WhoAmIRequest, context: RequestContext) -> pb.WhoAmIResponse:
+        principal = context.principal
+        return pb.WhoAmIResponse(
+            principal=principal.name,
+            method=principal.method,
+            groups=principal.groups,
+            unrestricted=context.authorizer is None,
+            acls=map(acl_entry, self._admission.authorizer.rules_of(principal)),
+            expires_at_ms=principal.expires_at_ms or None,
+            auth_mode=self._admission.mode,
+        )
+
+    def _revoke_token_rule(
+        self, request: pb.RevokeTokenRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        token = self._admission.catalog.tokens.get(request.token_id)
+        if token is None or token.user != context.principal.name:
+            yield _ADMINISTRATOR
+
+
+def _knows_password(user: str, context: RequestContext) -> bool:
+    """Self-service needs the password, so that a leaked token cannot outlive its revocation."""
+    return context.principal.name == user and context.principal.method is AuthMethod.PASSWORD
+
+
+def _alter_user_rule(request: pb.AlterUserRequest, context: RequestContext) -> Iterator[Permission]:
+    only_sets_password = bool(request.password) and not request.HasField("disabled")
+    if not (only_sets_password and _knows_password(request.name, context)):
+        yield _ADMINISTRATOR
+
+
+def _create_token_rule(
+    request: pb.CreateTokenRequest, context: RequestContext
+) -> Iterator[Permission]:
+    if not request.user and context.principal.user_number:
+        request.user = context.principal.name
+    if not _knows_password(request.user, context):
+        yield _ADMINISTRATOR
+
+
+def _list_tokens_rule(
+    request: pb.ListTokensRequest, context: RequestContext
+) -> Iterator[Permission]:
+    if not request.user and context.principal.user_number and not context.has(_ADMINISTRATOR):
+        request.user = context.principal.name
+    if request.user != context.principal.name:
+        yield _ADMINISTRATOR

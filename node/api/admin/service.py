@@ -1,0 +1,108 @@
+"""Assembles the administrative services."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cluster.api import Cluster
+from cluster.tasks import TaskGroup
+from node.api.admin.cluster import AdminCluster
+from node.api.admin.consumer_groups import AdminConsumerGroups
+from node.api.admin.dead_letter_summary import DeadLetterSummaries
+from node.api.admin.definitions import TopicDefinitions
+from node.api.admin.history.service import AdminHistory
+from node.api.admin.leaders import AdminLeaders
+from node.api.admin.moves import MoveChecks
+from node.api.admin.operations import AdminOperations
+from node.api.admin.partition_views import PartitionViews
+from node.api.admin.partitions import AdminPartitions
+from node.api.admin.pending_replication import PendingReplication
+from node.api.admin.placement import AdminPlacement
+from node.api.admin.record_views import RecordViews
+from node.api.admin.records import AdminRecords
+from node.api.admin.statistics import AdminStatistics
+from node.api.admin.trace.operations import TraceOperations
+from node.api.admin.trace.service import AdminTraces
+from node.base.counters import NodeCounters
+from node.delivery.kafka_groups.locator import CoordinatorLocator
+from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.redis_groups.service import GroupService
+from node.delivery.stream.owners import PartitionOwners
+from node.delivery.subscriptions.consumer_views import ConsumerViews
+from node.delivery.subscriptions.consumers import AdminConsumers
+from node.delivery.subscriptions.service import AdminSubscriptions
+from node.delivery.subscriptions.views import SubscriptionViews
+from node.log.partition_growth.driver import GrowthDriver
+from node.log.partition_growth.subscriptions import AddedSubscriptions
+from node.log.read.offsets import Offsets
+from node.log.topics import AdminTopics
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.service import MetadataService
+from node.store.metadata.topology import Topology
+from node.store.storage.disk_watch import DiskRoom
+
+
+class AdminService:
+    """Holds one service for each kind of resource. `find_queue` looks up a queue that this node
+    leads, and `limits` are the limits that GetCluster reports."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        *,
+        offsets: Offsets,
+        find_queue: FindQueue,
+        owners: PartitionOwners,
+        stream_groups: GroupService,
+        disk: DiskRoom,
+        limits: Mapping[str, int],
+        counters: NodeCounters,
+        tasks: TaskGroup,
+    ) -> None:
+        views = PartitionViews(cluster, router)
+        subscription_views = SubscriptionViews(router, find_queue)
+        added = AddedSubscriptions(router, subscription_views.begin, tasks)
+        growth = GrowthDriver(cluster, router, access, added, tasks)
+        replication = PendingReplication(cluster, access, tasks)
+        self.topics = AdminTopics(cluster, router, access, growth)
+        self.metadata = MetadataService(cluster, router, access)
+        self.topology = Topology(cluster, access)
+        self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
+        moves = MoveChecks(router, access, subscription_views)
+        self.operations = AdminOperations(
+            cluster, router, access, seen=self.cluster.seen, moves=moves, replication=replication
+        )
+        self.partitions = AdminPartitions(cluster, router, access, offsets=offsets, views=views)
+        self.placement = AdminPlacement(cluster, router, access, topics=self.topics, disk=disk)
+        self.definitions = TopicDefinitions(router, access, self.topics, self.placement)
+        self.leaders = AdminLeaders(cluster, router, access, views=views)
+        self.subscriptions = AdminSubscriptions(
+            access=access,
+            router=router,
+            offsets=offsets,
+            views=subscription_views,
+        )
+        consumer_views = ConsumerViews(router, find_queue, owners, stream_groups)
+        self.consumers = AdminConsumers(
+            access=access,
+            router=router,
+            views=consumer_views,
+            groups=CoordinatorLocator(cluster, router),
+        )
+        self.records = AdminRecords(
+            access=access, router=router, offsets=offsets, views=RecordViews(router, find_queue)
+        )
+        wall_ms = cluster.time.now_ms
+        operations = TraceOperations(
+            router, find_queue=find_queue, consumers=consumer_views, wall_ms=wall_ms
+        )
+        self.traces = AdminTraces(access, operations)
+        self.dead_letters = DeadLetterSummaries(router, access)
+        self.statistics = AdminStatistics(
+            cluster, router, counters=counters, disk=disk, tasks=tasks
+        )
+        self.history = AdminHistory(cluster, router, self.statistics)
+        self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics)

@@ -1,0 +1,261 @@
+"""Implements GetStatistics.
+
+Node counters are cheap and are fetched for every call. Figures per topic and subscription need a
+visit to every partition, so all callers share one sample, whose lifetime grows with its cost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, fields
+from typing import TypeVar
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Cluster, PeerError, peer_method
+from cluster.tasks import TaskGroup
+from node.api.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample, merge_samples, totals_of
+from node.api.admin.leader_sample import LeaderSampler
+from node.api.admin.worker_totals import node_statistics
+from node.base.counters import Histogram, NodeCounters
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, check_within
+from node.base.rpc.fan_out import ask_each
+from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.workers import by_node
+from node.store.storage.disk_watch import DiskRoom
+from node.v1 import monitoring_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+ITEMS, ITEMS_MAX = 100, 1_000
+NODE_TIMEOUT_S = 0.5
+SAMPLE_S_MIN, SAMPLE_S_MAX = 1.0, 30.0
+SAMPLE_S_PER_COST = 0.000_8  # A unit of cost takes about 25 µs, so sampling uses 3 % of a core.
+
+_SAMPLE_TIMEOUT_S = 5.0
+_RENEWAL_WAIT_S = 0.5
+_QUEUES_PER_TURN = 1_000
+_COUNTERS = peer_method("statistics.counters", Empty, pb.NodeStatistics)
+_SAMPLE = peer_method("statistics.sample", Empty, own.LeaderSample)
+_COUNTER_NAMES = [field.name for field in fields(NodeCounters) if "meaning" in field.metadata]
+
+
+@dataclass(frozen=True, slots=True)
+class _Cached:
+    """Holds a sample, the loop time at which it was begun, and the cluster's shape then."""
+
+    sample: ClusterSample
+    taken_at: float
+    shape: tuple[int, ...]
+
+    def is_valid(self, now: float, shape: tuple[int, ...]) -> bool:
+        lifetime_s = min(SAMPLE_S_MAX, self.sample.cost * SAMPLE_S_PER_COST)
+        if shape != self.shape:
+            lifetime_s /= 4
+        return now - self.taken_at < max(SAMPLE_S_MIN, lifetime_s)
+
+
+class AdminStatistics:
+    """Serves GetStatistics. It does no work unless a caller or the history asks."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        *,
+        counters: NodeCounters,
+        disk: DiskRoom,
+        tasks: TaskGroup,
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._counters = counters
+        self._disk = disk
+        self._tasks = tasks
+        self._clock = cluster.platform.clock
+        self._started_at_ms = self._clock.wall_ms()
+        self._started_monotonic_ms = self._clock.monotonic_ms()
+        self._counted_changes = 0
+        self._cached: _Cached | None = None
+        self._renewal: asyncio.Task[None] | None = None
+        cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
+        cluster.calls.serve(_SAMPLE, lambda _: LeaderSampler(cluster, router).take())
+
+    async def get_statistics(
+        self, request: pb.GetStatisticsRequest, call: Call
+    ) -> pb.GetStatisticsResponse:
+        """Returns what the caller may describe. It needs no controller and no partition leader."""
+        check_within("max_items", request.max_items, 0, ITEMS_MAX)
+        check_within("topics", len(request.topics), 0, ITEMS_MAX)
+        names = {full_name(name) for name in request.topics}
+        deadline = Deadline.of(call)
+        node_ids = sorted(member.node_id for member in self._router.catalog.members())
+        answers = await ask_each(node_ids, self._counters_of)
+        answered = [one.node_id for one in answers if isinstance(one, pb.NodeStatistics)]
+        cached = await self._sample(answered, deadline)
+        sample = cached.sample
+        topics, subscriptions, totals = sample.topics, sample.subscriptions, sample.totals
+        if names or not call.may_list(None):
+            # The empty subscription name requires a right on the topic itself.
+            topics = await _kept(
+                topics, lambda one: (not names or one.name in names) and call.may_list(one.name, "")
+            )
+            subscriptions = await _kept(
+                subscriptions,
+                lambda one: (
+                    (not names or one.topic in names) and call.may_list(one.topic, one.name)
+                ),
+            )
+            totals = await totals_of(topics, subscriptions)
+        count = request.max_items or ITEMS
+        response = pb.GetStatisticsResponse(
+            topics=topics[:count],
+            subscriptions=subscriptions[:count],
+            totals=totals,
+            sample_age_ms=int((asyncio.get_running_loop().time() - cached.taken_at) * 1000),
+            now_ms=self._clock.wall_ms(),
+        )
+        if call.may_list(None):
+            self._add_nodes(response, answers)
+        return response
+
+    def _add_nodes(
+        self,
+        response: pb.GetStatisticsResponse,
+        answers: Sequence[pb.NodeStatistics | pb.UnreachableNode],
+    ) -> None:
+        """A node is unreachable only if none of its workers has answered."""
+        catalog = self._router.catalog
+        for workers in by_node(catalog, answers).values():
+            if counted := [one for one in workers if isinstance(one, pb.NodeStatistics)]:
+                response.nodes.append(node_statistics(catalog, counted))
+            elif isinstance(workers[0], pb.UnreachableNode):
+                response.unreachable_nodes.append(workers[0])
+
+    async def subscriptions_named(
+        self, names: Container[str], call: Call
+    ) -> list[pb.SubscriptionStatistics]:
+        """Returns the sampled subscriptions of these names in all topics, whatever the caller's
+        rights."""
+        node_ids = sorted(member.node_id for member in self._router.catalog.members())
+        cached = await self._sample(list(filter(self._is_up, node_ids)), Deadline.of(call))
+        return await _kept(cached.sample.subscriptions, lambda one: one.name in names)
+
+    async def sample(
+        self, node_ids: Sequence[int], deadline: Deadline
+    ) -> tuple[ClusterSample, float]:
+        """Returns the shared sample, and the loop time at which it was begun."""
+        cached = await self._sample(node_ids, deadline)
+        return cached.sample, cached.taken_at
+
+    def _is_up(self, node_id: int) -> bool:
+        return node_id == self._cluster.node_id or self._cluster.is_alive(node_id)
+
+    async def _counters_of(self, node_id: int) -> pb.NodeStatistics | pb.UnreachableNode:
+        if node_id == self._cluster.node_id:
+            return await self.own_counters()
+        if not self._cluster.is_alive(node_id):
+            message = f"silent for {self._cluster.silence_ms(node_id) / 1000:.0f} s"
+            return pb.UnreachableNode(node_id=node_id, message=message)
+        try:
+            return await self._cluster.calls.ask(
+                node_id, _COUNTERS, Empty(), timeout_s=NODE_TIMEOUT_S
+            )
+        except PeerError as error:
+            is_older = error.code == "UNIMPLEMENTED"
+            message = "runs an older version without statistics" if is_older else str(error)
+            return pb.UnreachableNode(node_id=node_id, message=message)
+
+    @property
+    def partition_changes(self) -> int:
+        return self._counters.partition_changes
+
+    async def own_counters(self) -> pb.NodeStatistics:
+        counters = self._counters
+        if (changes := counters.partition_changes) != self._counted_changes:
+            for number, local in enumerate(self._router.consumed(), start=1):
+                local.store.count_deliveries()
+                if number % _QUEUES_PER_TURN == 0:
+                    await asyncio.sleep(0)
+            self._counted_changes = changes
+        return pb.NodeStatistics(
+            node_id=self._cluster.node_id,
+            started_at_ms=self._started_at_ms,
+            uptime_ms=self._clock.monotonic_ms() - self._started_monotonic_ms,
+            counters={name: getattr(counters, name) for name in _COUNTER_NAMES},
+            errors=counters.errors,
+            produce_latency=_histogram(counters.produce_seconds),
+            delivery_latency=_histogram(counters.delivery_seconds),
+            loop_delay=_histogram(counters.loop_gap_seconds),
+            disk_free_bytes=self._disk.free_bytes,
+            disk_total_bytes=self._disk.total_bytes,
+            disk_full=self._disk.full,
+            protocols=[
+                pb.ProtocolStatistics(
+                    protocol=name,
+                    connections=counted.connections,
+                    requests=counted.requests,
+                    errors=counted.errors,
+                )
+                for name, counted in sorted(counters.protocols.items())
+            ],
+        )
+
+    async def _sample(self, node_ids: Sequence[int], deadline: Deadline) -> _Cached:
+        """Returns a valid sample, or the previous one if its renewal takes long."""
+        catalog = self._router.catalog
+        shape = (
+            *(catalog.numbers.next_topic, catalog.numbers.next_subscription),
+            *(catalog.topic_count, catalog.subscription_count, *node_ids),
+        )
+        now, previous = asyncio.get_running_loop().time(), self._cached
+        if previous is not None and previous.is_valid(now, shape):
+            return previous
+        if self._renewal is None or self._renewal.done():
+            self._renewal = self._tasks.start(self._renew(node_ids, shape), name="statistics")
+        if previous is not None and now - previous.taken_at > 2 * SAMPLE_S_MAX:
+            self._cached = None  # A sample from an earlier period of polling would mislead.
+        wait_s = deadline.left_s() if self._cached is None else _RENEWAL_WAIT_S
+        await asyncio.wait([self._renewal], timeout=min(wait_s, deadline.left_s()))
+        if self._cached is None:
+            text = "the partitions have not been sampled yet"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
+        return self._cached
+
+    async def _renew(self, node_ids: Sequence[int], shape: tuple[int, ...]) -> None:
+        taken_at = asyncio.get_running_loop().time()
+        try:
+            samples = await ask_each(node_ids, self._sample_of)
+            self._cached = _Cached(await merge_samples(self._router, samples), taken_at, shape)
+        except Exception:  # A failed task would stop the node, which statistics must never do.
+            logger.exception("sampling the partitions for GetStatistics failed")
+
+    async def _sample_of(self, node_id: int) -> own.LeaderSample:
+        if node_id == self._cluster.node_id:
+            return await LeaderSampler(self._cluster, self._router).take()
+        try:
+            return await self._cluster.calls.ask(
+                node_id, _SAMPLE, Empty(), timeout_s=_SAMPLE_TIMEOUT_S
+            )
+        except PeerError:
+            return own.LeaderSample()  # Its partitions are missing from `reported_partitions`.
+
+
+async def _kept(items: Sequence[T], is_kept: Callable[[T], bool]) -> list[T]:
+    kept: list[T] = []
+    for first in range(0, len(items), ITEMS_PER_TURN):
+        kept += filter(is_kept, items[first : first + ITEMS_PER_TURN])
+        await asyncio.sleep(0)
+    return kept
+
+
+def _histogram(histogram: Histogram) -> pb.LatencyHistogram:
+    return pb.LatencyHistogram(
+        bounds_seconds=histogram.bounds, counts=histogram.counts, sum_seconds=histogram.sum
+    )

@@ -1,0 +1,367 @@
+"""Reports what one partition replica knows of a record and of its state in each subscription."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from node.api.admin.trace.transactions import prepared_waits, transaction_waits
+from node.api.admin.trace.waits import Subject, queue_waits
+from node.base.records.batches import records_of
+from node.base.records.ingest import BYTES_LIMIT
+from node.delivery.dead_letters.provenance import (
+    append_of,
+    details_of,
+    is_from,
+    is_given_up,
+    redrive_of,
+)
+from node.delivery.queue.coverage import is_excluded, precedes_start
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.redis_groups import views as named
+from node.log.redis_streams.index import shown_id
+from node.partition.queues.lease_deadlines import deadline_of
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
+from node.partition.redis_groups.context import history_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.group_records import group_owner
+from node.store.metadata.topics.model import Subscription, SubscriptionKind
+from node.store.metadata.topics.subscription_settings import QueueRules, queue_settings
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import produced_place
+from node.store.storage.record_index import RecordRow
+from node.v1 import monitoring_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import messaging_pb2, records_pb2
+
+RECORD_BYTES_MAX = 16_384
+_ROWS_PER_TURN = 10_000
+_CONSUMED = (
+    "The topic deletes records soon after they are settled, so this is normal after an ack, and"
+    " also after a record has expired or was dead-lettered."
+)
+_NO_ORIGINAL = "The original is not known: an earlier release redrove it, or its topic was deleted."
+
+
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    """Holds a record that could be read. `addressee` is the subscription id of a redriven copy."""
+
+    row: RecordRow
+    record: records_pb2.Record
+    addressee: str
+
+
+class Inspection:
+    """Examines one offset. `find_leader` returns None on a follower, which knows no consumers."""
+
+    def __init__(
+        self,
+        local: LocalReplica,
+        catalog: TopicCatalog,
+        offset: int,
+        *,
+        now_ms: int,
+        find_leader: Callable[[str], QueueLeader | None],
+    ) -> None:
+        self._local = local
+        self._catalog = catalog
+        self._offset = offset
+        self._now_ms = now_ms
+        self._find_leader = find_leader
+        topic = catalog.topic(local.topic)
+        self._is_added = topic is not None and topic.growth_of(local.partition) is not None
+
+    async def run(self, subscription_ids: list[str]) -> own.InspectResponse:
+        """Raises CorruptRow or CorruptEntry."""
+        response, machine = own.InspectResponse(), self._local.store.machine
+        if self._offset >= machine.next_offset:
+            response.presence = pb.RECORD_PRESENCE_NOT_WRITTEN
+            response.notes.append(f"The partition's next offset is {machine.next_offset}.")
+            return response
+        is_aborted = bool(machine.compacted.bits(self._offset, 1)) and not machine.compaction_serial
+        stored = None if is_aborted else self._read(response)
+        if is_aborted:
+            response.presence = pb.RECORD_PRESENCE_ABORTED
+            response.notes.append("Its transaction was aborted, so no consumer has received it.")
+        elif stored is not None:
+            response.waits.extend(transaction_waits(machine, self._offset))
+        for subscription_id in subscription_ids:
+            inspected = response.subscriptions.add()
+            inspected.delivery.offset = self._offset
+            inspected.delivery.append_time_ms = response.append_time_ms
+            row = self._catalog.subscription_by_id(subscription_id)
+            if row is None:
+                inspected.delivery.notes.append("The subscription was just created or deleted.")
+            elif is_aborted:
+                inspected.delivery.state = pb.TRACE_STATE_ABORTED
+            else:
+                await self._inspect(inspected, row, stored)
+                await asyncio.sleep(0)
+        return response
+
+    def _read(self, response: own.InspectResponse) -> _Stored | None:
+        store, offset = self._local.store, self._offset
+        row = store.find(offset) if store.machine.live_offset(offset) == offset else None
+        if row is None:
+            response.presence = pb.RECORD_PRESENCE_DELETED
+            causes = "retention or an operator"
+            if store.machine.redrives.is_used:
+                causes = "retention, an operator or a redrive"
+            if store.machine.compacted.bits(offset, 1):
+                has_aborts = store.machine.transactions.removals
+                causes = (
+                    "compaction or the abort of its transaction" if has_aborts else "compaction"
+                )
+            response.notes.append(
+                f"The record was deleted by {causes}. The partition now begins at offset"
+                f" {store.machine.first_offset}."
+            )
+            topic = self._catalog.topic(self._local.topic)
+            if topic is not None and settings_of(topic).retention_consumed:
+                response.notes.append(_CONSUMED)
+            return None
+        place = offset - row.base_offset
+        body = records_of(store.batch(row), uncompressed_bytes_max=BYTES_LIMIT)[place]
+        record, append = records_pb2.Record.FromString(body), append_of(self._local, row)
+        response.append_time_ms = row.append_time_ms
+        response.entry_id = shown_id(store, row, offset)
+        if store.machine.redrives.present(offset, 1):
+            response.presence = pb.RECORD_PRESENCE_STORED
+            _add_content(response, record)
+        else:
+            response.presence = pb.RECORD_PRESENCE_DELETED
+            response.notes.append("The dead letter was redriven or purged.")
+        if append is not None and append.producer is not None:
+            producer = response.producer
+            producer.producer_id = append.producer.producer_id
+            producer.epoch = append.producer.epoch
+            producer.sequence = append.producer.base_sequence + produced_place(row, offset)
+            if named := self._catalog.producer_by_id(producer.producer_id):
+                producer.name = named.name
+        if (redrive := redrive_of(row)) is not None and not is_given_up(append):
+            self._add_redrive(response, *redrive, place)
+        elif (letter := details_of(record, append)) is not None:
+            self._add_letter(response, *letter)
+        elif not response.HasField("producer"):
+            response.notes.append("The log has no producer identity for this record.")
+        return _Stored(row, record, redrive[0] if redrive else "")
+
+    def _add_redrive(
+        self, response: own.InspectResponse, addressee: str, notes: own.RedriveNotes, place: int
+    ) -> None:
+        origin, topic = response.origin, self._catalog.topic(self._local.topic)
+        origin.kind, origin.partition = pb.ORIGIN_KIND_REDRIVE, self._local.partition
+        origin.topic = topic.name if topic else ""
+        if subscription := self._catalog.subscription_by_id(addressee):
+            origin.subscription = subscription.name
+        if notes.source_offsets and topic is not None:
+            details = notes.details[notes.details_indexes[place]]
+            if is_from(details, topic):
+                origin.partition, origin.offset = details.partition, notes.source_offsets[place]
+                return
+        response.notes.append(_NO_ORIGINAL)
+
+    def _add_letter(
+        self, response: own.InspectResponse, details: own.LetterDetails, offset: int
+    ) -> None:
+        origin, topic = response.origin, self._catalog.topic_by_name(details.topic)
+        origin.kind, origin.partition = pb.ORIGIN_KIND_DEAD_LETTER, details.partition
+        origin.topic, origin.subscription = details.topic, details.subscription
+        if topic is not None and is_from(details, topic):
+            origin.offset = offset
+        else:
+            response.notes.append("The topic that this dead letter came from was deleted.")
+
+    async def _inspect(
+        self, inspected: own.Inspected, row: Subscription, stored: _Stored | None
+    ) -> None:
+        delivery = inspected.delivery
+        if self._is_added and (leader := self._find_leader(row.subscription_id)) is not None:
+            await leader.planner.refresh_hold()
+        queue = self._local.store.machine.queues.get(row.subscription_id)
+        # A trim while the event loop ran makes the record look settled.
+        if stored is None or self._local.store.machine.live_offset(self._offset) != self._offset:
+            delivery.state = pb.TRACE_STATE_DELETED
+            inspected.may_be_given_up = queue is not None and queue.next_dead_letter > 1
+        elif stored.addressee not in ("", row.subscription_id):
+            delivery.state = pb.TRACE_STATE_NOT_ADDRESSED
+        elif row.kind is SubscriptionKind.STREAM:
+            self._inspect_stream(delivery, row.subscription_id)
+        elif queue is None:
+            delivery.notes.append("The subscription has not started in this partition yet.")
+        elif self._offset in queue.cancelled:
+            delivery.state = pb.TRACE_STATE_SETTLED
+            delivery.notes.append("It was cancelled before it was ever delivered.")
+        elif queue.settled.holds_all(self._offset, 1):
+            self._inspect_settled(inspected, row, queue, stored)
+        elif not _inspect_pending(delivery, queue, self._offset, self._now_ms):
+            await self._inspect_unsettled(delivery, row, queue, stored)
+
+    def _inspect_stream(self, delivery: pb.DeliveryTrace, subscription_id: str) -> None:
+        machine = self._local.store.machine
+        known = machine.positions.get(subscription_id)
+        delivery.position = machine.first_offset if known is None else known.position
+        if (owner := machine.positions.owners.get(subscription_id)) is not None:
+            delivery.holder.session_id = owner.session_id
+        elif member_id := group_owner(self._catalog, subscription_id, self._local.partition):
+            delivery.holder.session_id = member_id
+        if delivery.position > self._offset:
+            delivery.state = pb.TRACE_STATE_PASSED
+            return
+        delivery.state = pb.TRACE_STATE_WAITING
+        if self._offset >= machine.stable_offset:
+            delivery.waits.extend(transaction_waits(machine, self._offset))
+            return
+        staging = machine.positions.staged_by(subscription_id)
+        delivery.waits.extend(prepared_waits(machine, staging, "A new position"))
+        if not delivery.holder.session_id:
+            text = "No consumer owns the partition. Readers that commit by themselves are not seen."
+            if self._is_added and delivery.position <= machine.live_offset(0):
+                text += (
+                    " The partition was added to the topic, and is assigned once the older"
+                    " partitions are committed up to their boundary offsets."
+                )
+            delivery.waits.add(reason=pb.WAIT_REASON_NO_CONSUMER, message=text)
+        else:
+            ahead = machine.count_records(delivery.position, self._offset)
+            text = f"The owner has not committed it. Uncommitted records before it: {ahead}."
+            delivery.waits.add(reason=pb.WAIT_REASON_IN_LINE, message=text)
+
+    def _inspect_settled(
+        self, inspected: own.Inspected, row: Subscription, queue: Queue, stored: _Stored
+    ) -> None:
+        delivery, settings = inspected.delivery, queue_settings(row.settings)
+        # A restore renumbers log entries and does not keep when a subscription was made or altered.
+        topic = self._catalog.topic(self._local.topic)
+        is_restored = topic is not None and bool(topic.restored_by)
+        is_comparable = not (queue.seeks or stored.addressee or is_restored)
+        if is_comparable and precedes_start(row, queue, stored.row, self._offset):
+            delivery.state = pb.TRACE_STATE_BEFORE_START
+            return
+        was_altered = row.settings_version > 1 or is_restored
+        excluded = not stored.addressee and is_excluded(settings, stored.record)
+        if excluded and not was_altered:
+            delivery.state = pb.TRACE_STATE_FILTERED_OUT
+            return
+        delivery.state = pb.TRACE_STATE_SETTLED
+        inspected.may_be_given_up, inspected.was_moved = queue.next_dead_letter > 1, queue.seeks > 0
+        causes = ["acknowledged", "cancelled", *_removals(settings.rules, stored.record)]
+        if queue.seeks:
+            causes.append("skipped by a seek or purge")
+        may_precede = is_restored or stored.row.entry_index < queue.number
+        if may_precede and not _starts_earliest(row):
+            causes.append("stored before the subscription's start")
+        if was_altered:
+            causes.append("excluded by the filter" if excluded else "excluded by an earlier filter")
+        has_exchange = settings.rules and settings.rules.dead_letter_exchange is not None
+        if inspected.may_be_given_up and has_exchange:
+            causes.append("given up and passed to the dead-letter exchange")
+        elif inspected.may_be_given_up and (was_altered or not settings.dead_letter_topic):
+            how = "under earlier settings" if settings.dead_letter_topic else "and dropped"
+            causes.append(f"given up {how}")
+        delivery.notes.append(
+            f"It was {', '.join(causes[:-1])} or {causes[-1]}. The broker does not keep which, nor"
+            " when, nor the attempts of a settled record."
+        )
+
+    async def _inspect_unsettled(
+        self, delivery: pb.DeliveryTrace, subscription: Subscription, queue: Queue, stored: _Stored
+    ) -> None:
+        settings, sessions = queue_settings(subscription.settings), dict(queue.sessions)
+        row_id, row = await _find_row(queue, self._offset)
+        machine = self._local.store.machine
+        if not row_id and not stored.addressee and is_excluded(settings, stored.record):
+            delivery.state = pb.TRACE_STATE_FILTERED_OUT
+            return
+        _add_history(delivery, row.history)
+        if isinstance(row, Lease):
+            delivery.state, holder = pb.TRACE_STATE_LEASED, delivery.holder
+            holder.lease_id = row_id
+            holder.session_id = sessions[row.session].session_id
+            holder.consumer_name = sessions[row.session].consumer_name
+            if self._local.store.leader_term and (ends_ms := deadline_of(row, self._offset)):
+                holder.remaining_ms = max(0, ends_ms - self._local.store.stamp().log_time_ms)
+        elif isinstance(row, Prepared):
+            delivery.state = pb.TRACE_STATE_PREPARED
+            what = "Its acknowledgement" if row.letter is None else "Its rejection"
+            delivery.waits.extend(prepared_waits(machine, [row.transaction], what))
+        elif isinstance(row, DeadLetters):
+            delivery.state = pb.TRACE_STATE_DEAD_LETTERING
+            delivery.dead_letter.reason, delivery.dead_letter.at_ms = row.reason, row.given_up_at_ms
+        elif self._offset >= machine.stable_offset:
+            delivery.state = pb.TRACE_STATE_WAITING
+            delivery.waits.extend(transaction_waits(machine, self._offset))
+        else:
+            delivery.state = pb.TRACE_STATE_WAITING
+            subject = Subject(
+                self._offset, stored.record, stored.row.append_time_ms, row_id, row, self._now_ms
+            )
+            leader = self._find_leader(subscription.subscription_id)
+            delivery.waits.extend(queue_waits(subject, queue, settings, leader))
+            if leader is None:
+                delivery.notes.append("Only the leader knows about key order and consumers.")
+
+
+def _inspect_pending(delivery: pb.DeliveryTrace, queue: Queue, offset: int, now_ms: int) -> bool:
+    """Describes a record that a Redis consumer group holds. Returns False for any other."""
+    entry = None if queue.group is None else queue.group.pending.at_offset(offset)
+    if queue.group is None or entry is None or not entry.holds:
+        return False
+    _add_history(delivery, history_of(entry))
+    delivery.state, holder = pb.TRACE_STATE_LEASED, delivery.holder
+    holder.lease_id = named.lease_id_of(entry)
+    holder.session_id = named.holder_of(queue.group, entry.consumer)
+    holder.consumer_name = holder.session_id.removeprefix(named.SESSION_PREFIX)
+    idle = f"has been idle for {max(0, now_ms - entry.delivered_at_ms)} ms"
+    delivery.notes.append(
+        f"The Redis entry {entry.ms}-{entry.seq} {idle if entry.consumer else 'has no consumer'}."
+        " It stays pending until a client acknowledges it, and another consumer may claim it."
+    )
+    return True
+
+
+async def _find_row(queue: Queue, offset: int) -> tuple[int, Row]:
+    """Returns the row of an unsettled record. Id 0 stands for one that the cursor has not met."""
+    if offset < queue.cursor:
+        # Rows are immutable, so these copies stay consistent while the loop runs in between.
+        for table in [dict(table) for table in queue.tables]:
+            for number, (row_id, row) in enumerate(table.items(), start=1):
+                if row.base_offset <= offset and within(row, offset, 1):
+                    return row_id, row
+                if number % _ROWS_PER_TURN == 0:
+                    await asyncio.sleep(0)
+    return 0, Waiting(offset, 1, History(), 0)
+
+
+def _removals(rules: QueueRules | None, record: records_pb2.Record) -> list[str]:
+    """Returns the ways in which a TTL or a length limit may have removed a record."""
+    removals = []
+    verb = "dropped" if rules is None or rules.dead_letter_exchange is None else "dead-lettered"
+    if record.expires_at_ms or record.ttl_ms or (rules and rules.message_ttl_ms is not None):
+        removals.append(f"{verb} on expiry")
+    if rules is not None and rules.drops_head:
+        removals.append(f"{verb} at the length limit")
+    return removals
+
+
+def _starts_earliest(row: Subscription) -> bool:
+    return messaging_pb2.StartPosition.FromString(row.start).HasField("earliest")
+
+
+def _add_content(response: own.InspectResponse, record: records_pb2.Record) -> None:
+    if record.HasField("value"):
+        response.value_bytes = len(record.value)
+        record.ClearField("value")
+    if record.ByteSize() <= RECORD_BYTES_MAX:
+        response.record.CopyFrom(record)
+
+
+def _add_history(delivery: pb.DeliveryTrace, history: History) -> None:
+    delivery.delivery_count = history.delivery_count
+    delivery.failed_attempts = history.failed_attempts
+    for attempt in history.attempts:
+        delivery.attempts.add(at_ms=attempt.at_ms, reason=attempt.reason)

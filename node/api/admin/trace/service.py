@@ -1,0 +1,161 @@
+"""Implements TraceRecord: finds the requested records and traces each one."""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+from node.api.admin.scans import OFFSET_MAX, ask_briefly, scan_page
+from node.api.admin.trace.operations import TraceOperations
+from node.api.admin.trace.tracer import Tracer
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.fan_out import ask_each
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.topics.model import Topic
+from node.v1 import monitoring_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+MATCHES, MATCHES_MAX = 5, 20
+RECORDS_PER_PAGE = 200_000
+BYTES_PER_PAGE = 32 << 20
+# Clients accept 4 MiB by default. Beyond this size, subscriptions are omitted.
+RESPONSE_BYTES_MAX = 3 << 20
+_WINDOWS_S = 3.0
+
+_Position = tuple[int, int]  # A partition and an offset.
+
+
+class AdminTraces:
+    """Serves TraceRecord. `node/api/access/trace_access.py` removes what the caller may not see."""
+
+    def __init__(self, access: CatalogAccess, operations: TraceOperations) -> None:
+        self._access = access
+        self._operations = operations
+        self._router = operations.router
+
+    async def trace_record(
+        self, request: pb.TraceRecordRequest, call: Call
+    ) -> pb.TraceRecordResponse:
+        """Returns a partial trace instead of an error if a partition does not answer."""
+        _check(request)
+        deadline = Deadline.of(call)
+        topic = await self._access.topic(request.topic, None, deadline)
+        if request.subscription:
+            await self._access.known_subscription(topic, request.subscription, None, deadline)
+        if request.HasField("partition"):
+            self._router.group_id(topic, request.partition)
+        response = pb.TraceRecordResponse()
+        positions = [(request.partition, request.offset)]
+        if not request.HasField("offset"):
+            positions = await self._search(topic, request, response, deadline)
+        tracer = Tracer(self._operations, call, deadline)
+        traces = await ask_each(
+            positions, lambda position: tracer.trace(topic, *position, request.subscription)
+        )
+        originals = {
+            (found[0].number, *found[1:]): found
+            for candidates in await ask_each(traces, tracer.originals_of)
+            for found in candidates
+            if found[0].number != topic.number or found[1:] not in positions
+        }
+        response.traces.extend(traces)
+        response.originals.extend(
+            await ask_each(
+                list(originals.values()),
+                lambda found: tracer.trace(
+                    *found, request.subscription if found[0].number == topic.number else ""
+                ),
+            )
+        )
+        _shorten(response)
+        return response
+
+    async def _search(
+        self,
+        topic: Topic,
+        request: pb.TraceRecordRequest,
+        response: pb.TraceRecordResponse,
+        deadline: Deadline,
+    ) -> list[_Position]:
+        scan = own.ScanRequest(
+            records_max=RECORDS_PER_PAGE,
+            bytes_max=BYTES_PER_PAGE,
+            matches_max=request.page_size or MATCHES,
+        )
+        partitions = list(range(topic.partitions))
+        if request.HasField("partition"):
+            partitions = [request.partition]
+        if request.HasField("key"):
+            scan.key = request.key
+            # Producers may choose another partition, so the key's own is only the first.
+            home = topic.partition_of_slot(crc32(request.key) % topic.hash_slots)
+            partitions.sort(key=lambda partition: partition != home)
+        else:
+            scan.dedup_id = request.dedup_id
+            if not request.page_token and (
+                found := await self._look_up(topic, partitions, scan, response, deadline)
+            ):
+                return found
+        page = await scan_page(
+            self._router,
+            topic,
+            self._operations.search,
+            scan,
+            partitions=partitions,
+            page_token=request.page_token,
+            deadline=deadline,
+        )
+        response.scanned.extend(answer.range for answer in page.answers)
+        response.next_page_token = page.next_page_token
+        return [(one.range.partition, offset) for one in page.answers for offset in one.offsets]
+
+    async def _look_up(
+        self,
+        topic: Topic,
+        partitions: list[int],
+        scan: own.ScanRequest,
+        response: pb.TraceRecordResponse,
+        deadline: Deadline,
+    ) -> list[_Position]:
+        """Returns the matches in the deduplication windows, unless they exceed one page."""
+        request = own.ScanRequest(dedup_id=scan.dedup_id, window_only=True)
+        within = Deadline(min(_WINDOWS_S, deadline.left_s() / 3))
+
+        async def ask(partition: int) -> own.ScanResponse:
+            group_id, operation = topic.group_ids[partition], self._operations.search
+            answer = await ask_briefly(self._router, group_id, operation, request, within)
+            if isinstance(answer, RequestRefused):
+                return own.ScanResponse(range={"partition": partition, "error": answer.error})
+            return answer
+
+        answers = await ask_each(partitions, ask)
+        found = [(one.range.partition, offset) for one in answers for offset in one.offsets]
+        if not 0 < len(found) <= scan.matches_max:
+            return []
+        response.from_dedup_window = True
+        response.scanned.extend(one.range for one in answers if one.range.HasField("error"))
+        return found
+
+
+def _check(request: pb.TraceRecordRequest) -> None:
+    check_within("page_size", request.page_size, 0, MATCHES_MAX)
+    match request.WhichOneof("by"):
+        case None:
+            raise bad_request("offset", "or key or dedup_id is required")
+        case "offset":
+            check_within("offset", request.offset, 0, OFFSET_MAX)
+            if not request.HasField("partition"):
+                raise bad_request("partition", "is required with offset")
+            if request.page_token:
+                raise bad_request("page_token", "is only for a search by key or dedup_id")
+        case "dedup_id" if not request.dedup_id:
+            raise bad_request("dedup_id", "is empty")
+
+
+def _shorten(response: pb.TraceRecordResponse) -> None:
+    """Drops subscriptions from the last traces until the response fits into a message."""
+    excess = response.ByteSize() - RESPONSE_BYTES_MAX
+    for trace in reversed([*response.traces, *response.originals]):
+        while excess > 0 and trace.subscriptions:
+            excess -= trace.subscriptions.pop().ByteSize()
+            trace.omitted_subscriptions += 1

@@ -1,0 +1,163 @@
+"""Explains why a queue does not lease a waiting record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from zlib import crc32
+
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import compile_selector
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import records_pb2
+
+_SELECTORS_US_MAX = 20_000
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """Describes a waiting record. `row_id` is 0 if the queue's cursor has not reached it."""
+
+    offset: int
+    record: records_pb2.Record
+    append_time_ms: int
+    row_id: int
+    row: Waiting
+    now_ms: int
+
+
+def queue_waits(
+    subject: Subject, queue: Queue, settings: QueueSettings, leader: QueueLeader | None
+) -> list[pb.TraceWait]:
+    """Returns every obstacle that is known. Without `leader`, only replicated state is used."""
+    waits = [*_time_waits(subject, settings)]
+    if leader is not None:
+        waits += _policy_waits(subject, leader)
+        waits += _group_waits(subject, leader)
+    if queue.is_backpressured:
+        text = (
+            f"Leasing is paused until {queue.dead_letter_records} pending dead letters have"
+            " reached the dead-letter topic or exchange."
+        )
+        waits.append(pb.TraceWait(reason=pb.WAIT_REASON_PAUSED_BY_DEAD_LETTERS, message=text))
+    if queue.leased_records >= settings.leased_records_max:
+        text = f"The partition has reached leased_records_max ({settings.leased_records_max})."
+        waits.append(pb.TraceWait(reason=pb.WAIT_REASON_LEASE_LIMIT, message=text))
+    if leader is not None:
+        waits += _consumer_waits(subject, settings, leader, is_ready=not waits)
+    return waits
+
+
+def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceWait]:
+    record, history, stored_ms = subject.record, subject.row.history, subject.append_time_ms
+    expires_at_ms = record.expires_at_ms or (record.ttl_ms and stored_ms + record.ttl_ms)
+    if settings.rules is not None and subject.row_id:
+        expires_at_ms = history.expires_at_ms  # This includes the queue's TTL.
+    elif settings.rules is not None and settings.rules.message_ttl_ms is not None:
+        by_queue_ms = stored_ms + settings.rules.message_ttl_ms
+        expires_at_ms = min(expires_at_ms or by_queue_ms, by_queue_ms)
+    if 0 < expires_at_ms <= subject.now_ms:
+        text = "Its time to live has passed, so it will be dropped or dead-lettered."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_EXPIRED, message=text)
+    due_at_ms = subject.row.due_at_ms
+    if not history.delivery_count:  # A row of delayed records has only the earliest of their times.
+        due_at_ms = record.deliver_at_ms or (record.delay_ms and stored_ms + record.delay_ms)
+    if due_at_ms > subject.now_ms:
+        reason, text = pb.WAIT_REASON_NOT_DUE, "It is not due yet."
+        if history.failed_attempts:
+            reason, text = pb.WAIT_REASON_RETRY_BACKOFF, "It failed and waits for its retry."
+        yield pb.TraceWait(reason=reason, message=text, until_ms=due_at_ms)
+
+
+def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
+    backlog, row_id, row = leader.scheduler.backlog, subject.row_id, subject.row
+    is_held = leader.planner.update_hold()
+    if is_held or (leader.scheduler.holds_groups and subject.record.HasField("key")):
+        text = (
+            "The partition was added to the topic, and delivers once the older partitions are"
+            " settled up to their boundary offsets."
+        )
+        yield pb.TraceWait(reason=pb.WAIT_REASON_BEHIND_KEY, message=text)
+    if backlog.key_order is not None and subject.record.HasField("key"):
+        blocker = backlog.key_order.blocker(crc32(subject.record.key), subject.offset)
+        if blocker is not None:
+            yield pb.TraceWait(
+                reason=pb.WAIT_REASON_BEHIND_KEY,
+                message=f"Its key is held up by the record at offset {blocker}.",
+                behind_offset=blocker,
+            )
+    if not backlog.oversized.eligible(row_id, row) >> (subject.offset - row.base_offset) & 1:
+        text = "It exceeds the message size limit of every consumer that it was offered to."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_TOO_LARGE, message=text)
+    if backlog.needs_isolation(row_id, row):
+        text = "A consumer was lost while holding it, so it needs one that holds nothing else."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_NEEDS_ISOLATION, message=text)
+
+
+def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
+    groups, record = leader.scheduler.backlog.groups, subject.record
+    group = groups.find(crc32(record.key)) if groups and record.HasField("key") else None
+    if group is None or leader.scheduler.holds_groups:
+        return
+    session = leader.queue.sessions.get(group.session)
+    owner = None if session is None else leader.consumers.get(session.session_id)
+    if group.blocks and subject.row.due_at_ms <= subject.now_ms:
+        text = (
+            "Another record of its message group waits for its retry or a transaction, or is too"
+            " large for the group's consumer."
+        )
+    elif session is None:
+        return
+    elif owner is not None and not any(_selecting([owner], subject)):
+        text = f"Its message group belongs to session {session.session_id}, which skips it."
+    elif owner is None or not owner.records_left:
+        state = "is not connected or pulling" if owner is None else "has no room for it"
+        text = f"Its message group belongs to session {session.session_id}, which {state}."
+    else:
+        return
+    yield pb.TraceWait(reason=pb.WAIT_REASON_GROUP_BUSY, message=text)
+
+
+def _selecting(consumers: list[AttachedConsumer], subject: Subject) -> Iterator[AttachedConsumer]:
+    """Yields those that select the record. Beyond a bound on the work, all are assumed to."""
+    values = selector_lookup(subject.record, subject.row.history.delivery_count + 1)
+    for one in consumers:
+        is_assumed = not one.selector or values.spent_us > _SELECTORS_US_MAX
+        if is_assumed or compile_selector(one.selector).selects(values):
+            yield one
+
+
+def _consumer_waits(
+    subject: Subject, settings: QueueSettings, leader: QueueLeader, *, is_ready: bool
+) -> Iterator[pb.TraceWait]:
+    consumers = [consumer for consumer in leader.consumers if consumer.detached is None]
+    connected, consumers = consumers, [*_selecting(consumers, subject)]
+    # A long poll is only a watcher until there are ready records, and would take this one if it
+    # were ready. Likewise, credit comes to a partition only for ready records.
+    if connected and not consumers:
+        text = f"It matches the selector of no consumer. Connected: {len(connected)}."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_NOT_SELECTED, message=text)
+    elif not consumers and (is_ready or not leader.supply.watchers):
+        text = "No consumer is connected or pulling."
+        if sessions := len(leader.queue.sessions):
+            text += f" Sessions of earlier pulls or of disconnected consumers: {sessions}."
+        if settings.delay_ms is not None:
+            text += f" It goes to the dead-letter exchange once it is {settings.delay_ms} ms old."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_NO_CONSUMER, message=text)
+    elif is_ready and not any(one.is_active and one.records_left > 0 for one in consumers):
+        who = "The active consumer has" if settings.single_active_consumer else "The consumers have"
+        text = (
+            f"{who} no room for more records. Connected: {len(consumers)}; records of this"
+            f" partition on lease: {leader.queue.leased_records}."
+        )
+        yield pb.TraceWait(reason=pb.WAIT_REASON_WINDOWS_FULL, message=text)
+    elif is_ready:
+        text = "It is ready and waits for its turn."
+        if not subject.row_id:
+            text = "The scheduler has not reached it yet."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_IN_LINE, message=text)

@@ -1,0 +1,340 @@
+"""Establishes who a caller is, and whether that identity is still valid later."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, TypeVar
+
+from cluster.controller.commands import Done
+from cluster.tasks import TaskGroup
+from node.api.auth import imported_hashes, scram
+from node.api.auth.access_keys import SigningKeys, WrongSignature
+from node.api.auth.credentials import (
+    BearerToken,
+    ClientCertificate,
+    Credentials,
+    Origin,
+    Password,
+    ScramProof,
+    SignedRequest,
+)
+from node.api.auth.failed_logins import FailedLogins
+from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.permissions import ANONYMOUS, ROOT_NAME, AuthMethod, Principal
+from node.api.auth.scram_exchange import ScramExchange
+from node.api.auth.tokens import RootToken, digest_of, token_id_of
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.store.metadata.security.commands import ChangeUser
+from node.store.metadata.security.model import StoredUser
+
+if TYPE_CHECKING:
+    from node.api.auth.oidc import OidcVerifier
+
+T = TypeVar("T")
+
+_REMEMBERED_MAX = 10_000
+
+
+class Authenticator:
+    """Checks credentials against the catalog, the root token and the OIDC issuer.
+
+    Tokens, signatures, certificates and credentials that were verified before are checked without
+    suspending. Many clients may share an address, so the failures of one must not lock out others.
+    Only passwords can be guessed, and only they are refused unchecked beyond the limit on failures.
+    """
+
+    def __init__(
+        self,
+        access: CatalogAccess,
+        options: SecurityOptions,
+        *,
+        wall_ms: Callable[[], int],
+        tasks: TaskGroup,
+    ) -> None:
+        self._access = access
+        self._catalog = access.catalog
+        self._mode = options.mode
+        self._wall_ms = wall_ms
+        self._failed_passwords = FailedLogins()
+        self._failed_proofs = FailedLogins()
+        self._failed_tokens = FailedLogins()
+        self.failed_logins = (self._failed_passwords, self._failed_proofs, self._failed_tokens)
+        self.root_token = RootToken(options.root_token_file)
+        # One slow check runs at a time, so that a burst of guesses sees the failures before it.
+        self._hashing = asyncio.Lock()
+        self._verified: dict[bytes, Principal] = {}
+        self._last_passwords: dict[bytes, bytes] = {}  # fingerprints, by connection and user
+        # For each host and wrong password, this holds the user's row at the time and the reason.
+        self._refused: dict[bytes, tuple[StoredUser | None, str]] = {}
+        self._upgrading: set[str] = set()
+        self._refreshing = asyncio.Lock()
+        self._refreshes_begun = self._last_refresh = 0
+        self._is_fresh = False
+        self._cache_key = secrets.token_bytes(32)
+        self._signing_keys = SigningKeys()
+        self._oidc: OidcVerifier | None = None
+        if options.oidc is not None:
+            from node.api.auth import oidc  # PyJWT and its dependencies slow down the start.
+
+            self._oidc = oidc.OidcVerifier(options.oidc)
+            tasks.start(self._oidc.refresh_keys(), name="OIDC keys")
+
+    async def authenticate(self, credentials: Credentials | None, origin: Origin) -> Principal:
+        """Raises RequestRefused UNAUTHENTICATED, THROTTLED or NO_LEADER."""
+        presented = credentials or origin.certificate
+        if presented is None:
+            if self._mode is AuthMode.REQUIRED:
+                raise _rejected("this cluster requires a token, a password or a client certificate")
+            return ANONYMOUS
+        if not self._access.controller.has_refreshed:
+            await self._catch_up_after_start(presented)
+        if isinstance(presented, Password):
+            return self._repeated(presented, origin) or await self._log_in(presented, origin)
+        known = self._known(presented)
+        if known is not None and not self.why_invalid(known):
+            return known
+        if isinstance(presented, BearerToken) and presented.secret.count(".") == 2:
+            with self._failed_tokens.unguessable_attempt(origin.host):
+                return self._valid(await self._verify_jwt(presented))
+        with unless_outdated(await self._refresh()):
+            if isinstance(presented, ScramProof):
+                # A proof does not show whether it repeats a wrong password, so each one counts.
+                async with self._failed_proofs.queued_attempt(origin.host, presented.user):
+                    return self._valid(self._verify_proof(presented))
+            with self._failed_tokens.unguessable_attempt(origin.host):
+                return self._valid(self._verify(presented))
+
+    async def challenge(self, exchange: ScramExchange) -> bytes:
+        """Answers a client's first SCRAM message, without revealing whether its user exists."""
+        await self._refresh()
+        return exchange.challenge(self._verifier)
+
+    async def _catch_up_after_start(self, presented: Credentials | ClientCertificate) -> None:
+        """Keeps a restart from undoing a revocation. The root token is not in the catalog."""
+        known = self._known(presented)
+        if known is not None and known.method is AuthMethod.ROOT_TOKEN:
+            return
+        if not await self._refresh():
+            text = "this node has not reached the controller since it started"
+            raise RequestRefused("NO_LEADER", f"{text}, so it may have missed a revocation")
+
+    async def _refresh(self) -> bool:
+        """Returns whether the catalog includes what other nodes have committed until now.
+
+        Anyone can cause this, so concurrent callers share one request to the controller.
+        """
+        begun_before = self._refreshes_begun
+        async with self._refreshing:
+            if self._last_refresh <= begun_before:
+                self._refreshes_begun += 1
+                self._is_fresh = await self._access.fresh(Deadline(FRESH_S))
+                self._last_refresh = self._refreshes_begun
+            return self._is_fresh
+
+    def _repeated(self, credentials: Password, origin: Origin) -> Principal | None:
+        """Returns the principal if the password was the connection's last, and was right.
+
+        Only such a password bypasses the limit on failures. Otherwise a throttled host could test
+        guesses against the cache, also on a connection that a proxy shares among its clients.
+        """
+        key, fingerprint = self._connection_key(credentials, origin), self._fingerprint(credentials)
+        if self._last_passwords.get(key) != fingerprint:
+            self._last_passwords.pop(key, None)
+            return None
+        known = self._verified.get(fingerprint)
+        return None if known is None or self.why_invalid(known) else known
+
+    def _connection_key(self, credentials: Password, origin: Origin) -> bytes:
+        return self._digest(origin.connection_id, origin.host, credentials.user)
+
+    async def _log_in(self, credentials: Password, origin: Origin) -> Principal:
+        self._failed_passwords.check(origin.host, credentials.user)
+        is_fresh = await self._refresh()
+        async with self._hashing:
+            with unless_outdated(is_fresh):
+                principal = await self._attempt_password(credentials, origin.host)
+        if is_fresh and credentials.user not in self._upgrading:
+            await self._upgrade(credentials, principal)
+        key = self._connection_key(credentials, origin)
+        _store(self._last_passwords, key, self._fingerprint(credentials))
+        return principal
+
+    async def _attempt_password(self, credentials: Password, host: str) -> Principal:
+        """A repeated wrong password is no new guess, so it is neither hashed nor counted."""
+        self._failed_passwords.check(host, credentials.user)
+        user = self._catalog.users.get(credentials.user)
+        fingerprint = self._digest(host, credentials.user, credentials.password)
+        if (earlier := self._refused.get(fingerprint)) is not None and earlier[0] == user:
+            raise _rejected(earlier[1])
+        with self._failed_passwords.attempt(host, credentials.user):
+            try:
+                return self._valid(await self._verify_password(credentials, user))
+            except RequestRefused as refused:
+                _store(self._refused, fingerprint, (user, refused.error.message))
+                raise
+
+    async def _upgrade(self, credentials: Password, principal: Principal) -> None:
+        """Replaces an imported hash with verifiers. If that fails, a later login tries again."""
+        user = self._catalog.users.get(credentials.user)
+        if user is None or not user.imported_hash or user.import_id != principal.proof:
+            return
+        self._upgrading.add(user.name)
+        try:
+            async with self._hashing:
+                sha256, sha512 = await asyncio.to_thread(scram.verifiers, credentials.password)
+            command = ChangeUser(
+                name=user.name,
+                sets_password=True,
+                scram_sha256=sha256,
+                scram_sha512=sha512,
+                import_id=user.import_id,
+                is_upgrade=True,
+            )
+            with suppress(RequestRefused):
+                await self._access.command(lambda: command, Done, Deadline(FRESH_S))
+        finally:
+            self._upgrading.discard(user.name)
+
+    def _verifier(self, name: str, mechanism: str) -> str:
+        user = self._catalog.users.get(name)
+        stored = user and (user.scram_sha256 if mechanism == scram.SHA_256 else user.scram_sha512)
+        # Clients never see the real cluster id, and it is the same on all nodes.
+        return stored or scram.decoy_verifier(name, mechanism, self._catalog.cluster_id)
+
+    def why_invalid(self, principal: Principal) -> str:
+        """Returns why an authenticated principal is no longer accepted, or an empty string."""
+        method = principal.method
+        if 0 < principal.expires_at_ms <= self._wall_ms():
+            return f"the {'JWT' if method is AuthMethod.OIDC else method} has expired"
+        if method is AuthMethod.NONE:
+            return ""
+        if method is AuthMethod.ROOT_TOKEN:
+            return (
+                "" if principal.proof == self.root_token.digest.hex() else "the token was revoked"
+            )
+        if method is AuthMethod.OIDC:
+            has_key = self._oidc is not None and self._oidc.has_key(principal.proof)
+            return "" if has_key else "the issuer has withdrawn the JWT's signing key"
+        user = self._catalog.users_by_number.get(principal.user_number)
+        if user is None:
+            return f"user {principal.name} was deleted"
+        if user.is_disabled:
+            return f"user {principal.name} is disabled"
+        is_token = method is AuthMethod.TOKEN or method is AuthMethod.ACCESS_KEY
+        if is_token and principal.proof not in self._catalog.tokens:
+            return f"the {method} was revoked"
+        if method is AuthMethod.PASSWORD and principal.proof != user.password_id:
+            return "the password was changed"
+        return ""
+
+    def _known(self, presented: Credentials | ClientCertificate) -> Principal | None:
+        """Returns the principal if that takes no slow check. It may be invalid by now."""
+        if isinstance(presented, ScramProof):
+            return None  # It may be a guess, so it must pass the limit on failures.
+        if isinstance(presented, ClientCertificate):
+            name, expires_at_ms = presented.common_name, presented.expires_at_ms
+            return self._user(name, AuthMethod.CERTIFICATE, expires_at_ms=expires_at_ms)
+        if isinstance(presented, SignedRequest):
+            key = self._catalog.tokens.get(presented.key_id)
+            if key is None or not self._signing_keys.matches(key, presented):
+                return None
+            return self._user(key.user, AuthMethod.ACCESS_KEY, key.token_id, key.expires_at_ms)
+        if isinstance(presented, BearerToken):
+            digest = digest_of(presented.secret)
+            if hmac.compare_digest(digest, self.root_token.digest):
+                return Principal(ROOT_NAME, AuthMethod.ROOT_TOKEN, proof=digest.hex())
+            token = self._catalog.tokens.get(token_id_of(presented.secret))
+            if token is not None and hmac.compare_digest(digest, token.secret_sha256):
+                return self._user(token.user, AuthMethod.TOKEN, token.token_id, token.expires_at_ms)
+        return self._verified.get(self._fingerprint(presented))
+
+    def _user(
+        self, name: str, method: AuthMethod, proof: str = "", expires_at_ms: int = 0
+    ) -> Principal | None:
+        user = self._catalog.users.get(name)
+        if user is None:
+            return None
+        return Principal(name, method, (), expires_at_ms, user.number, proof)
+
+    def _valid(self, principal: Principal) -> Principal:
+        if why := self.why_invalid(principal):
+            raise _rejected(why)
+        return principal
+
+    def _verify(self, presented: BearerToken | SignedRequest | ClientCertificate) -> Principal:
+        if (known := self._known(presented)) is not None:
+            return known
+        if isinstance(presented, ClientCertificate):
+            name = presented.common_name[:200]
+            raise _rejected(f"the client certificate names the user {name!r}, which does not exist")
+        if isinstance(presented, SignedRequest):
+            key = self._catalog.tokens.get(presented.key_id)
+            if key is not None and key.signing_secret:
+                raise WrongSignature
+            raise _rejected("the access key is unknown or was revoked")
+        raise _rejected("the token is unknown or was revoked")
+
+    async def _verify_password(self, credentials: Password, user: StoredUser | None) -> Principal:
+        known = self._known(credentials)
+        if known is not None and not self.why_invalid(known):
+            return known  # It was verified on another connection.
+        if user is not None and user.imported_hash:
+            check, stored = imported_hashes.matches, user.imported_hash
+        else:
+            check, stored = scram.matches, (user.scram_sha256 or user.scram_sha512) if user else ""
+        matches = await asyncio.to_thread(check, credentials.password, stored)
+        if user is None or not matches:
+            raise _rejected("the user name or password is wrong")
+        principal = Principal(user.name, AuthMethod.PASSWORD, (), 0, user.number, user.password_id)
+        return self._remember(credentials, principal)
+
+    def _verify_proof(self, proof: ScramProof) -> Principal:
+        user = self._catalog.users.get(proof.user)
+        if user and proof.verifier and proof.verifier in (user.scram_sha256, user.scram_sha512):
+            return Principal(user.name, AuthMethod.PASSWORD, (), 0, user.number, user.password_id)
+        raise _rejected("the user name or password is wrong")
+
+    async def _verify_jwt(self, token: BearerToken) -> Principal:
+        if self._oidc is None:
+            raise _rejected("the token looks like a JWT, but OIDC is not configured on this node")
+        return self._remember(token, await self._oidc.verify(token.secret))
+
+    def _remember(self, credentials: Password | BearerToken, principal: Principal) -> Principal:
+        _store(self._verified, self._fingerprint(credentials), principal)
+        return principal
+
+    def _fingerprint(self, credentials: Password | BearerToken) -> bytes:
+        if isinstance(credentials, Password):
+            return self._digest(credentials.user, credentials.password)
+        return self._digest(credentials.secret)
+
+    def _digest(self, *parts: str) -> bytes:
+        return hmac.digest(self._cache_key, ascii(parts).encode(), "sha256")
+
+
+def _store(cache: dict[bytes, T], fingerprint: bytes, value: T) -> None:
+    if len(cache) >= _REMEMBERED_MAX:
+        del cache[next(iter(cache))]
+    cache[fingerprint] = value
+
+
+def _rejected(why: str) -> RequestRefused:
+    return RequestRefused("UNAUTHENTICATED", why)
+
+
+@contextmanager
+def unless_outdated(is_fresh: bool) -> Iterator[None]:
+    """Makes a rejection retriable if it rests on a catalog that may be outdated."""
+    try:
+        yield
+    except RequestRefused as refused:
+        if is_fresh or refused.reason == "THROTTLED":
+            raise
+        text = f"{refused.error.message}, as far as this node knows; the controller has no leader"
+        raise RequestRefused("NO_LEADER", text) from None

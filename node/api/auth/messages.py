@@ -1,0 +1,172 @@
+"""Validates the messages of security.proto and converts them to and from catalog rows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from node.api.auth.authorizer import ALL_TOPICS
+from node.api.auth.permissions import ANONYMOUS, ROOT_NAME, Action
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.field_masks import refuse_unknown_fields
+from node.store.metadata.security.commands import ChangeQuota
+from node.store.metadata.security.model import (
+    CONSUMER_GROUP_PREFIX,
+    DEFAULT_PRINCIPAL,
+    NAMESPACE_LIMITS,
+    PRINCIPAL_LIMITS,
+    TRANSACTIONAL_ID_PREFIX,
+    AclRule,
+    StoredQuota,
+    StoredToken,
+    StoredUser,
+)
+from node.store.metadata.topics.model import NUMBER_MAX, is_short_name, is_topic_name
+from node.store.metadata.topics.names import NAME_BYTES_MAX
+from quorumq.v1 import security_pb2 as pb
+
+ENTRIES_MAX = 100
+_SUBSCRIPTION_ACTIONS = (Action.CONSUME, Action.DESCRIBE, Action.ADMIN)
+_TOPIC_ACTIONS = (Action.READ, Action.ALTER, Action.ALTER_CONFIGS)
+_USER_NAME = re.compile(r"[A-Za-z0-9._@-]{1,200}")
+_PREFIX = re.compile(r"[A-Za-z0-9._-]{1,200}/[A-Za-z0-9._-]{0,200}\*")
+
+
+def check_user_name(name: str) -> None:
+    if name in (ROOT_NAME, ANONYMOUS.name):
+        raise RequestRefused("BAD_NAME", f"the user name {name} is reserved")
+    if not _USER_NAME.fullmatch(name):
+        text = f"{name[:200]!r} is not a user name: 1 to 200 characters of A-Za-z0-9._@-"
+        raise RequestRefused("BAD_NAME", text)
+
+
+def _check_principal(field: str, name: str, kinds: Sequence[str]) -> None:
+    kind, colon, rest = name.partition(":")
+    if not colon:
+        check_user_name(name)
+    elif kind not in kinds or not 1 <= len(rest) <= 255 or not rest.isprintable():
+        forms = " or ".join(f"{kind}:<name>" for kind in kinds)
+        raise bad_request(field, f"{name[:200]!r} is neither a user name nor {forms}")
+
+
+def user_info(user: StoredUser) -> pb.UserInfo:
+    return pb.UserInfo(
+        name=user.name,
+        has_password=bool(user.password_id),
+        has_imported_hash=bool(user.imported_hash),
+        disabled=user.is_disabled,
+        created_at_ms=user.created_at_ms,
+    )
+
+
+def token_info(token: StoredToken) -> pb.TokenInfo:
+    return pb.TokenInfo(
+        token_id=token.token_id,
+        user=token.user,
+        description=token.description,
+        created_at_ms=token.created_at_ms,
+        expires_at_ms=token.expires_at_ms or None,
+        access_key=bool(token.signing_secret),
+    )
+
+
+def acl_rules(entries: Sequence[pb.AclEntry]) -> tuple[AclRule, ...]:
+    """Returns the distinct rules of a request. Raises RequestRefused."""
+    if not 1 <= len(entries) <= ENTRIES_MAX:
+        raise bad_request("entries", f"{len(entries)} given, 1 to {ENTRIES_MAX} are allowed")
+    rules = (_acl_rule(entry, f"entries[{index}]") for index, entry in enumerate(entries))
+    return tuple(dict.fromkeys(rules))
+
+
+def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
+    # A field of a later version may narrow the entry, so ignoring it would grant too much.
+    refuse_unknown_fields(entry, field)
+    _check_principal(f"{field}.principal", entry.principal, ("oidc", "group"))
+    if int(entry.action) not in tuple(Action):
+        raise bad_request(f"{field}.action", "must be an action, such as produce or consume")
+    is_on_groups = entry.topic.startswith(CONSUMER_GROUP_PREFIX)
+    is_on_ids = entry.topic.startswith(TRANSACTIONAL_ID_PREFIX)
+    is_complete = entry.cluster or is_on_groups or is_on_ids or "/" in entry.topic
+    topic = entry.topic if is_complete else f"default/{entry.topic}"
+    _check_action(entry, field, is_on_groups=is_on_groups)
+    if entry.cluster:
+        if topic or entry.subscription:
+            raise bad_request(f"{field}.cluster", "excludes topic and subscription")
+    elif not entry.topic:
+        raise bad_request(f"{field}.topic", "is required unless cluster is set")
+    elif is_on_groups:
+        if not 1 <= len(topic.removeprefix(CONSUMER_GROUP_PREFIX).encode()) <= NAME_BYTES_MAX:
+            raise bad_request(f"{field}.topic", f"a group name has 1 to {NAME_BYTES_MAX} bytes")
+    elif is_on_ids:
+        _check_transactional_id(entry, field)
+    elif not (topic == ALL_TOPICS or is_topic_name(topic) or _PREFIX.fullmatch(topic)):
+        raise bad_request(
+            f"{field}.topic",
+            f"{entry.topic[:200]!r} is not [namespace/]topic, [namespace/]prefix* or {ALL_TOPICS}",
+        )
+    if entry.subscription and not is_short_name(entry.subscription):
+        raise bad_request(f"{field}.subscription", "is not a subscription name")
+    return AclRule(
+        principal=entry.principal,
+        action=Action(entry.action),
+        topic=topic,
+        subscription=entry.subscription,
+    )
+
+
+def _check_transactional_id(entry: pb.AclEntry, field: str) -> None:
+    if not 1 <= len(entry.topic.removeprefix(TRANSACTIONAL_ID_PREFIX).encode()) <= NAME_BYTES_MAX:
+        raise bad_request(f"{field}.topic", f"a transactional id has 1 to {NAME_BYTES_MAX} bytes")
+    if entry.subscription:
+        raise bad_request(f"{field}.subscription", "cannot be combined with a transactional id")
+    if Action(entry.action) not in (Action.PRODUCE, Action.DESCRIBE, Action.ADMIN):
+        text = "must be produce, describe or admin for transactional ids"
+        raise bad_request(f"{field}.action", text)
+
+
+def _check_action(entry: pb.AclEntry, field: str, *, is_on_groups: bool) -> None:
+    action = Action(entry.action)
+    name = action.name.lower()
+    if entry.subscription and (is_on_groups or action not in _SUBSCRIPTION_ACTIONS):
+        other = "a consumer group" if is_on_groups else name
+        raise bad_request(f"{field}.subscription", f"cannot be combined with {other}")
+    if is_on_groups and action not in (*_SUBSCRIPTION_ACTIONS, Action.DELETE):
+        raise bad_request(f"{field}.action", f"{name} does not apply to consumer groups")
+    if action in (_TOPIC_ACTIONS if entry.cluster else (Action.IDEMPOTENT_WRITE,)):
+        resource = "the cluster" if entry.cluster else "topics"
+        raise bad_request(f"{field}.action", f"{name} does not apply to {resource}")
+
+
+def acl_entry(rule: AclRule) -> pb.AclEntry:
+    return pb.AclEntry(
+        principal=rule.principal,
+        action=f"ACL_ACTION_{rule.action.name}",
+        topic=rule.topic,
+        subscription=rule.subscription,
+        cluster=not rule.topic,
+    )
+
+
+def quota_change(quota: pb.Quota) -> ChangeQuota:
+    """Returns the command that sets the limits present in `quota`. Raises RequestRefused."""
+    refuse_unknown_fields(quota, "quota")
+    if bool(quota.principal) == bool(quota.namespace):
+        raise bad_request("quota", "must name either a principal or a namespace")
+    if quota.namespace and not is_short_name(quota.namespace):
+        raise RequestRefused("BAD_NAME", f"{quota.namespace[:200]!r} is not a namespace")
+    if quota.principal not in ("", DEFAULT_PRINCIPAL):
+        _check_principal("quota.principal", quota.principal, ("oidc",))
+    allowed = NAMESPACE_LIMITS if quota.namespace else PRINCIPAL_LIMITS
+    limits = {f.name: value for f, value in quota.ListFields() if isinstance(value, int)}
+    for name, value in limits.items():
+        if name not in allowed:
+            kind = "namespace" if quota.namespace else "principal"
+            raise bad_request(f"quota.{name}", f"is not a limit of a {kind}")
+        check_within(f"quota.{name}", value, 0, NUMBER_MAX)
+    stored = StoredQuota(principal=quota.principal, namespace=quota.namespace, **limits)
+    return ChangeQuota(quota=stored, limits=tuple(limits))
+
+
+def quota_message(quota: StoredQuota) -> pb.Quota:
+    limits = {name: getattr(quota, name) or None for name in (*PRINCIPAL_LIMITS, *NAMESPACE_LIMITS)}
+    return pb.Quota(principal=quota.principal, namespace=quota.namespace, **limits)

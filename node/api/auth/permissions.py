@@ -1,0 +1,78 @@
+"""Describes who makes a request and which permission the request needs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from node.store.metadata.security.model import Action
+
+__all__ = ["ANONYMOUS", "ROOT_NAME", "Action", "AuthMethod", "Permission", "Principal"]
+
+ROOT_NAME = "root"
+
+
+class AuthMethod(StrEnum):
+    """States how a principal proved its identity."""
+
+    NONE = "none"
+    PASSWORD = "password"
+    TOKEN = "token"
+    ACCESS_KEY = "access key"
+    CERTIFICATE = "certificate"
+    OIDC = "oidc"
+    ROOT_TOKEN = "root token"
+
+
+@dataclass(frozen=True, slots=True)
+class Principal:
+    """Identifies a caller, together with what must stay valid for its calls to continue."""
+
+    name: str
+    method: AuthMethod = AuthMethod.NONE
+    groups: tuple[str, ...] = ()
+    expires_at_ms: int = 0  # 0 means never
+    # The user's row, which distinguishes it from a later user of the same name.
+    user_number: int = 0
+    # Depending on the method, this is the id of a password or token, or of a key or its digest.
+    proof: str = field(default="", repr=False)
+
+    @property
+    def is_unrestricted(self) -> bool:
+        """Returns whether ACLs and quotas are bypassed. Anonymous callers are rejected earlier
+        if the node requires authentication."""
+        return self.method is AuthMethod.NONE or self.method is AuthMethod.ROOT_TOKEN
+
+
+ANONYMOUS = Principal("anonymous")
+
+
+@dataclass(frozen=True, slots=True)
+class Permission:
+    """Allows an action on a subscription, on a topic or, if `topic` is None, on the cluster.
+
+    Topic names include their namespace. With `via_subscription`, a right on any one subscription
+    of the topic suffices. `is_for_sending` marks what a producer needs to send a message to the
+    topic by its name, which a responder may do to the server-named queue of another principal.
+    With `is_temporary`, the caller has found the name to be a temporary destination of ActiveMQ,
+    which is open to all users of its namespace. A topic or an exchange can have the same name.
+    With `transactional_id`, the resource is that id, and `topic` is None.
+    `alias` is the key of the queue that the caller named, if that was resolved to `topic`.
+    """
+
+    action: Action
+    topic: str | None = None
+    subscription: str | None = None
+    via_subscription: bool = False
+    is_for_sending: bool = False
+    transactional_id: str | None = None
+    is_temporary: bool = False
+    alias: str = field(default="", compare=False)
+
+    def __str__(self) -> str:
+        resource = "the cluster" if self.topic is None else f"topic {self.topic[:401]}"
+        if self.subscription is not None:
+            resource = f"subscription {self.subscription[:200]} of {resource}"
+        if self.transactional_id is not None:
+            resource = f"transactional id {self.transactional_id[:401]}"
+        return f"'{self.action.name.lower()}' on {resource}"

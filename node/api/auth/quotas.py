@@ -1,0 +1,153 @@
+"""Enforces the limits of principals on this node: bytes per second and connections."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from enum import StrEnum
+
+from node.api.auth.permissions import Principal
+from node.base.counters import NodeCounters
+from node.base.rate_limit import TokenBucket, throttled
+from node.store.metadata.security.model import DEFAULT_PRINCIPAL
+from node.store.metadata.security.tables import SecurityTables
+
+# A paused stream checks this often whether its quota has changed.
+_PAUSE_STEP_S = 0.25
+
+
+class Traffic(StrEnum):
+    """Selects a byte rate by the name of its limit."""
+
+    PRODUCE = "produce_bytes_per_s"
+    CONSUME = "consume_bytes_per_s"
+
+
+class PrincipalQuotas:
+    """Meters each principal's traffic. A burst of one second's worth passes without delay.
+
+    On a node with several workers, SharedLimits sets `on_charge` and `claim_slot`. A further
+    connection then needs one of this worker's `spare_slots`, and leaves one when it ends.
+    """
+
+    def __init__(self, catalog: SecurityTables, counters: NodeCounters) -> None:
+        self._catalog = catalog
+        self._counters = counters
+        self._buckets: dict[tuple[str, Traffic], TokenBucket] = {}
+        self._calls: dict[str, Counter[str]] = {}  # by principal and connection
+        self.on_charge: Callable[[str, Traffic, int], None] | None = None
+        self.claim_slot: Callable[[str, int], Awaitable[None]] | None = None
+        self.spare_slots = Counter[str]()  # by principal
+
+    async def prepare_entry(self, principal: Principal, connection_id: str) -> None:
+        """Claims a slot from the other workers if `enter`, which must follow at once, needs one."""
+        name, limit = principal.name, self._limit(principal, "connections_max")
+        is_new = connection_id not in self._calls.get(name, ())
+        lacks_slot = is_new and not self.spare_slots[name] and self.connection_count(name) < limit
+        if lacks_slot and self.claim_slot is not None:
+            await self.claim_slot(name, limit)
+
+    def connection_count(self, principal: str) -> int:
+        return len(self._calls.get(principal, ()))
+
+    def enter(self, principal: Principal, connection_id: str) -> None:
+        """Counts a call until `leave`. Raises RequestRefused THROTTLED for an excess connection."""
+        calls = self._calls.get(principal.name) or Counter()
+        if connection_id not in calls:
+            limit = self._limit(principal, "connections_max")
+            needs_slot = limit > 0 and self.claim_slot is not None
+            if 0 < limit <= len(calls) or (needs_slot and not self.spare_slots[principal.name]):
+                self._counters.quota_throttled_requests += 1
+                text = f"{principal.name} has reached its quota of {limit} connections to this node"
+                raise throttled(text, 1.0, ("connections_max", limit))
+            if needs_slot:
+                self.spare_slots[principal.name] -= 1
+            self._calls[principal.name] = calls
+        calls[connection_id] += 1
+
+    def leave(self, principal: Principal, connection_id: str) -> None:
+        calls = self._calls[principal.name]
+        calls[connection_id] -= 1
+        if not calls[connection_id]:
+            del calls[connection_id]
+            if self.claim_slot is not None and self._limit(principal, "connections_max"):
+                self.spare_slots[principal.name] += 1
+            if not calls:
+                del self._calls[principal.name]
+
+    def check(self, principal: Principal, traffic: Traffic, *, wait_s_max: float = 0.0) -> None:
+        """Raises RequestRefused THROTTLED if more traffic would wait longer than `wait_s_max`."""
+        bucket = self._bucket(principal, traffic)
+        if bucket is not None and (wait_s := bucket.wait_s()) > wait_s_max:
+            self._counters.quota_throttled_requests += 1
+            limit = traffic.value, int(bucket.rate)
+            text = f"{principal.name} has exceeded its quota {limit[0]} of {limit[1]}"
+            raise throttled(text, wait_s, limit)
+
+    def charge(self, principal: Principal, traffic: Traffic, size: int) -> None:
+        if (bucket := self._bucket(principal, traffic)) is not None:
+            self._take(bucket, principal, traffic, size)
+
+    def charge_reported(self, principal: str, traffic: Traffic, size: int) -> None:
+        """Charges traffic that has passed through another worker of this node."""
+        if rate := self._configured(principal, traffic):
+            self._bucket_at(principal, traffic, rate).take(size)
+
+    def wait_s(self, principal: Principal, traffic: Traffic) -> float:
+        bucket = self._bucket(principal, traffic)
+        return 0.0 if bucket is None else bucket.wait_s()
+
+    def limits(self, principal: Principal, traffic: Traffic) -> bool:
+        return self._limit(principal, traffic) > 0
+
+    def pauses(self, principal: Principal, traffic: Traffic, size: int) -> Iterator[float]:
+        """Charges `size`, and yields the seconds to sleep until earlier traffic is paid for.
+
+        The charge comes first, so that concurrent streams take turns in order of arrival. It is
+        refunded if the caller stops early.
+        """
+        bucket = self._bucket(principal, traffic)
+        if bucket is None:
+            return
+        debt = -bucket.level
+        self._take(bucket, principal, traffic, size)
+        self._counters.quota_throttled_requests += debt > 0
+        try:
+            while debt > 0 and self._bucket(principal, traffic) is bucket:
+                step_s = min(_PAUSE_STEP_S, debt / bucket.rate)
+                debt -= _PAUSE_STEP_S * bucket.rate
+                yield step_s
+        except GeneratorExit:
+            self._take(bucket, principal, traffic, -size)
+            raise
+
+    def forget_idle(self) -> None:
+        """Drops buckets that equal new ones, and spare slots, whose quota may have changed."""
+        self.spare_slots.clear()
+        self._buckets = {key: bucket for key, bucket in self._buckets.items() if not bucket.is_full}
+
+    def _take(self, bucket: TokenBucket, principal: Principal, traffic: Traffic, size: int) -> None:
+        bucket.take(size)
+        if self.on_charge is not None:
+            self.on_charge(principal.name, traffic, size)
+
+    def _bucket(self, principal: Principal, traffic: Traffic) -> TokenBucket | None:
+        rate = self._limit(principal, traffic)
+        return self._bucket_at(principal.name, traffic, rate) if rate else None
+
+    def _bucket_at(self, principal: str, traffic: Traffic, rate: int) -> TokenBucket:
+        bucket = self._buckets.get((principal, traffic))
+        if bucket is None:
+            bucket = self._buckets[principal, traffic] = TokenBucket(rate, rate)
+        bucket.rate = bucket.burst = rate
+        return bucket
+
+    def _limit(self, principal: Principal, name: str) -> int:
+        return 0 if principal.is_unrestricted else self._configured(principal.name, name)
+
+    def _configured(self, principal: str, name: str) -> int:
+        for key in (principal, DEFAULT_PRINCIPAL):
+            quota = self._catalog.quotas.get((key, ""))
+            if quota is not None and (limit := int(getattr(quota, name))):
+                return limit
+        return 0

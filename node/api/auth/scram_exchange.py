@@ -1,0 +1,70 @@
+"""Runs the server's side of a SCRAM exchange (RFC 5802) against a stored verifier."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+import secrets
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+
+from node.api.auth.credentials import ScramProof
+from node.api.auth.scram import DIGESTS
+from node.base.rpc.errors import RequestRefused
+
+_NAME = rb"(?:[^,=\x00]|=2C|=3D){1,600}"
+# Channel binding is not offered, so its flag is `n` or `y`. Optional extensions are ignored.
+_CLIENT_FIRST = re.compile(
+    rb"([ny],(?:a=(%b))?,)(n=(%b),r=([\x21-\x2b\x2d-\x7e]{1,500})(?:,.*)?)" % (_NAME, _NAME)
+)
+_CLIENT_FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,[^p].*)?),p=([A-Za-z0-9+/]{4,100}={0,2})")
+
+
+class ScramExchange:
+    """Holds the state between a client's two messages. A malformed one raises RequestRefused."""
+
+    def __init__(self, mechanism: str, client_first: bytes) -> None:
+        found = _CLIENT_FIRST.fullmatch(client_first)
+        if found is None or found[2] not in (None, found[4]):
+            raise _malformed("first")
+        self.mechanism = mechanism
+        self.user = found[4].decode(errors="replace").replace("=2C", ",").replace("=3D", "=")
+        self._binding = b64encode(found[1])
+        self._transcript = found[3]
+        self._client_nonce = found[5]
+        self._nonce = found[5] + secrets.token_urlsafe(24).encode()
+        self._verifier = ""
+
+    def challenge(self, verifier_of: Callable[[str, str], str]) -> bytes:
+        """Returns the server's first message. `verifier_of` takes a user and a mechanism."""
+        self._verifier = verifier_of(self.user, self.mechanism)
+        iterations, salt = self._verifier.split("$")[1].encode().split(b":")
+        message = b"r=%b,s=%b,i=%b" % (self._nonce, salt, iterations)
+        self._transcript += b"," + message
+        return message
+
+    def finish(self, client_final: bytes) -> tuple[ScramProof, bytes]:
+        """Returns the credentials, and the last message, to be sent only if they are accepted."""
+        found = _CLIENT_FINAL.fullmatch(client_final)
+        # Before version 2.6.1, librdkafka sends its own nonce twice.
+        nonces = self._nonce, self._client_nonce + self._nonce
+        if found is None or found[2] != self._binding or found[3] not in nonces:
+            raise _malformed("final")
+        try:
+            proof = b64decode(found[4])
+        except ValueError:
+            raise _malformed("final") from None
+        digest, transcript = DIGESTS[self.mechanism], self._transcript + b"," + found[1]
+        stored_key, server_key = map(b64decode, self._verifier.split("$")[2].split(":"))
+        signature = hmac.digest(stored_key, transcript, digest)
+        client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=False))
+        is_right = len(proof) == len(signature) and hmac.compare_digest(
+            hashlib.new(digest, client_key).digest(), stored_key
+        )
+        credentials = ScramProof(self.user, self._verifier if is_right else "")
+        return credentials, b"v=" + b64encode(hmac.digest(server_key, transcript, digest))
+
+
+def _malformed(which: str) -> RequestRefused:
+    return RequestRefused("UNAUTHENTICATED", f"the client's {which} SCRAM message is malformed")

@@ -1,0 +1,235 @@
+"""Implements SecurityService, the administration of users, tokens, ACL entries and quotas."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Collection, Mapping
+
+from cluster import features
+from cluster.controller.commands import CatalogCommand, Done
+from node.api.auth import messages, scram
+from node.api.auth.access_keys import new_access_key
+from node.api.auth.imported_hashes import SaltedHash
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.scram_admin import verifier_change
+from node.api.auth.tokens import digest_of, new_token
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.paging import page
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.security import commands as s
+from node.store.metadata.security.model import AclRule, Action, StoredQuota, StoredUser
+from quorumq.v1 import security_pb2 as pb
+
+PASSWORD_BYTES_MIN, PASSWORD_BYTES_MAX = 8, 1_024
+DESCRIPTION_BYTES_MAX = 200
+TOKEN_TTL_MS_MAX = 100 * 365 * 86_400_000
+
+
+class SecurityAdmin:
+    """Validates requests and turns them into catalog commands. Callers are authorized already."""
+
+    def __init__(
+        self, router: PartitionRouter, access: CatalogAccess, usage: NamespaceUsage
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._catalog = access.catalog
+        self._usage = usage
+
+    async def create_user(self, request: pb.CreateUserRequest, call: Call) -> pb.CreateUserResponse:
+        messages.check_user_name(request.name)
+        has_password = request.HasField("password")
+        sha256, sha512 = await _verifiers(request.password) if has_password else ("", "")
+        command = s.AddUser(
+            name=request.name,
+            scram_sha256=sha256,
+            scram_sha512=sha512,
+            request_id=secrets.token_hex(8),
+        )
+        await self._propose(command, Deadline.of(call))
+        return pb.CreateUserResponse(user=messages.user_info(self._user(request.name)))
+
+    async def alter_user(self, request: pb.AlterUserRequest, call: Call) -> pb.AlterUserResponse:
+        messages.check_user_name(request.name)
+        sha256, sha512 = await _verifiers(request.password) if request.password else ("", "")
+        imported_hash = await _imported_hash(request) if request.password_hash else ""
+        command = s.ChangeUser(
+            name=request.name,
+            sets_password=request.HasField("password") or bool(imported_hash),
+            scram_sha256=sha256,
+            scram_sha512=sha512,
+            sets_disabled=request.HasField("disabled"),
+            is_disabled=request.disabled,
+            imported_hash=imported_hash,
+            import_id=secrets.token_hex(8) if imported_hash else "",
+        )
+        version = features.IMPORTED_PASSWORDS if imported_hash else features.SECURITY
+        await self._propose(command, Deadline.of(call), version)
+        return pb.AlterUserResponse(user=messages.user_info(self._user(request.name)))
+
+    async def set_scram_credentials(
+        self, name: str, credentials: Mapping[str, scram.SaltedPassword | None], call: Call
+    ) -> None:
+        deadline = Deadline.of(call)
+        await self._access.current(deadline)
+        command = verifier_change(name, self._catalog.users.get(name), credentials)
+        await self._propose(command, deadline, features.KAFKA_SECURITY)
+
+    async def catch_up(self, call: Call) -> None:
+        """Returns when this node's catalog has every earlier change."""
+        await self._access.current(Deadline.of(call))
+
+    async def delete_user(self, request: pb.DeleteUserRequest, call: Call) -> pb.DeleteUserResponse:
+        deadline = Deadline.of(call)
+        await self._access.current(deadline)
+        await self._propose(s.RemoveUser(number=self._user(request.name).number), deadline)
+        return pb.DeleteUserResponse()
+
+    async def list_users(self, request: pb.ListUsersRequest, call: Call) -> pb.ListUsersResponse:
+        await self._access.fresh(Deadline.of(call))
+        users = self._catalog.users
+        names, token = page(sorted(users), str, size=request.page_size, token=request.page_token)
+        return pb.ListUsersResponse(
+            users=[messages.user_info(users[name]) for name in names], next_page_token=token
+        )
+
+    async def create_token(
+        self, request: pb.CreateTokenRequest, call: Call
+    ) -> pb.CreateTokenResponse:
+        if not request.user:
+            raise bad_request("user", "is required unless the caller is a user")
+        messages.check_user_name(request.user)
+        check_within("ttl_ms", request.ttl_ms, 0, TOKEN_TTL_MS_MAX)
+        if len(request.description.encode()) > DESCRIPTION_BYTES_MAX:
+            raise bad_request("description", f"is longer than {DESCRIPTION_BYTES_MAX} bytes")
+        token_id, secret = new_access_key() if request.access_key else new_token()
+        command = s.AddToken(
+            token_id=token_id,
+            user=request.user,
+            secret_sha256=b"" if request.access_key else digest_of(secret),
+            description=request.description,
+            ttl_ms=request.ttl_ms,
+            signing_secret=secret if request.access_key else "",
+        )
+        version = features.ACCESS_KEYS if request.access_key else features.SECURITY
+        await self._propose(command, Deadline.of(call), version)
+        token = self._catalog.tokens.get(token_id)
+        if token is None:
+            raise RequestRefused("TOKEN_NOT_FOUND", "the token was deleted while it was created")
+        return pb.CreateTokenResponse(token=messages.token_info(token), secret=secret)
+
+    async def revoke_token(
+        self, request: pb.RevokeTokenRequest, call: Call
+    ) -> pb.RevokeTokenResponse:
+        deadline = Deadline.of(call)
+        await self._access.current(deadline)
+        if request.token_id not in self._catalog.tokens:
+            raise RequestRefused("TOKEN_NOT_FOUND", "there is no token with this id")
+        await self._propose(s.RemoveToken(token_id=request.token_id), deadline)
+        return pb.RevokeTokenResponse()
+
+    async def list_tokens(self, request: pb.ListTokensRequest, call: Call) -> pb.ListTokensResponse:
+        await self._access.fresh(Deadline.of(call))
+        tokens = self._catalog.tokens
+        ids = (
+            [token.token_id for token in self._catalog.tokens_of(self._user(request.user).name)]
+            if request.user
+            else tokens
+        )
+        chosen, token = page(sorted(ids), str, size=request.page_size, token=request.page_token)
+        return pb.ListTokensResponse(
+            tokens=[messages.token_info(tokens[one]) for one in chosen], next_page_token=token
+        )
+
+    async def grant_access(
+        self, request: pb.GrantAccessRequest, call: Call
+    ) -> pb.GrantAccessResponse:
+        deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
+        await self._access.current(deadline)
+        added = sum(rule not in self._catalog.acls for rule in rules)
+        await self._propose(s.AddAcls(rules=rules), deadline, _version_of(rules))
+        return pb.GrantAccessResponse(added=added)
+
+    async def revoke_access(
+        self, request: pb.RevokeAccessRequest, call: Call
+    ) -> pb.RevokeAccessResponse:
+        deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
+        await self._access.current(deadline)
+        removed = sum(rule in self._catalog.acls for rule in rules)
+        await self._propose(s.RemoveAcls(rules=rules), deadline, _version_of(rules))
+        return pb.RevokeAccessResponse(removed=removed)
+
+    async def list_acls(self, request: pb.ListAclsRequest, call: Call) -> pb.ListAclsResponse:
+        await self._access.fresh(Deadline.of(call))
+        catalog = self._catalog
+        rows = catalog.acls_of(request.principal) if request.principal else catalog.acls.values()
+        rules = {f"{row.rule.principal}\0{row.number:016x}": row.rule for row in rows}
+        keys, token = page(sorted(rules), str, size=request.page_size, token=request.page_token)
+        return pb.ListAclsResponse(
+            entries=[messages.acl_entry(rules[key]) for key in keys], next_page_token=token
+        )
+
+    async def set_quota(self, request: pb.SetQuotaRequest, call: Call) -> pb.SetQuotaResponse:
+        command = messages.quota_change(request.quota)
+        await self._propose(command, Deadline.of(call))
+        principal, namespace = command.quota.principal, command.quota.namespace
+        unlimited = StoredQuota(principal=principal, namespace=namespace)
+        quota = self._catalog.quotas.get((principal, namespace), unlimited)
+        return pb.SetQuotaResponse(quota=messages.quota_message(quota))
+
+    async def list_quotas(self, request: pb.ListQuotasRequest, call: Call) -> pb.ListQuotasResponse:
+        await self._access.fresh(Deadline.of(call))
+        quotas = {"\0".join(key): quota for key, quota in self._catalog.quotas.items()}
+        keys, token = page(sorted(quotas), str, size=request.page_size, token=request.page_token)
+        return pb.ListQuotasResponse(
+            quotas=[self._quota_status(quotas[key]) for key in keys], next_page_token=token
+        )
+
+    def _quota_status(self, quota: StoredQuota) -> pb.QuotaStatus:
+        status = pb.QuotaStatus(quota=messages.quota_message(quota))
+        if quota.namespace:
+            status.partitions = self._catalog.partitions_in(quota.namespace)
+        if quota.stored_bytes_max:
+            status.stored_bytes = self._usage.stored_bytes(quota.namespace)
+        return status
+
+    def _user(self, name: str) -> StoredUser:
+        user = self._catalog.users.get(name)
+        if user is None:
+            raise RequestRefused("USER_NOT_FOUND", f"there is no user {name[:200]!r}")
+        return user
+
+    async def _propose(
+        self, command: CatalogCommand, deadline: Deadline, version: int = features.SECURITY
+    ) -> None:
+        await self._access.current(deadline)
+        await self._router.ensure_cluster_version(version)
+        await self._access.command(lambda: command, Done, deadline)
+
+
+async def _verifiers(password: str) -> tuple[str, str]:
+    if not PASSWORD_BYTES_MIN <= len(password.encode()) <= PASSWORD_BYTES_MAX:
+        raise bad_request(
+            "password", f"must have {PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes"
+        )
+    return await asyncio.to_thread(scram.verifiers, password)
+
+
+async def _imported_hash(request: pb.AlterUserRequest) -> str:
+    if request.HasField("password"):
+        raise bad_request("password_hash", "excludes password")
+    try:
+        parsed = SaltedHash.parse(request.password_hash)
+    except ValueError as error:
+        raise bad_request("password_hash", str(error)) from None
+    return await asyncio.to_thread(parsed.stored)
+
+
+def _version_of(rules: Collection[AclRule]) -> int:
+    if any(rule.is_on_transactional_ids for rule in rules):
+        return features.TRANSACTIONS
+    is_new = any(rule.action > Action.ADMIN or rule.is_on_groups for rule in rules)
+    return features.KAFKA_SECURITY if is_new else features.SECURITY

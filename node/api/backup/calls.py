@@ -1,0 +1,39 @@
+"""Lists the calls of BackupService, all of which need the cluster's admin right."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from node.api.access.admission import Admission
+from node.api.access.rules import ADMIN_CLUSTER
+from node.api.backup.commit_holds import hold_commits
+from node.api.backup.exporter import BackupExporter
+from node.api.backup.importer import BackupImporter
+from node.messaging.transactions.holds import CommitHolds
+
+
+class BackupApi:
+    """Offers each RPC of backup.proto as `await api.backup.rpc_name(request, context)`.
+
+    Reading the catalog and capturing a partition change nothing, but they are audited because they
+    reveal secrets and records. The calls that then move the data page by page are not.
+    """
+
+    def __init__(
+        self,
+        exporter: BackupExporter,
+        importer: BackupImporter,
+        holds: CommitHolds,
+        admission: Admission,
+    ) -> None:
+        query, audited, rule = admission.query, admission.change, ADMIN_CLUSTER
+        self.export_catalog = audited("ExportCatalog", exporter.export_catalog, rule)
+        self.capture_partition = audited("CapturePartition", exporter.capture_partition, rule)
+        self.export_state = query("ExportState", exporter.export_state, rule)
+        self.export_records = query("ExportRecords", exporter.export_records, rule)
+        self.inspect_partition = query("InspectPartition", exporter.inspect_partition, rule)
+        self.hold_commits = audited("HoldCommits", partial(hold_commits, holds), rule)
+        self.begin_restore = audited("BeginRestore", importer.begin_restore, rule)
+        self.import_catalog = audited("ImportCatalog", importer.import_catalog, rule)
+        self.import_partition = query("ImportPartition", importer.import_partition, rule)
+        self.end_restore = audited("EndRestore", importer.end_restore, rule)

@@ -1,0 +1,194 @@
+"""Keeps the state and the records of partitions fixed while a backup copies them."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from cluster.api import Cluster
+from cluster.interfaces import CorruptRow, EngineSnapshot
+from cluster.tasks import TaskGroup
+from node.base.rpc.errors import RequestRefused, bad_request, refused_of
+from node.partition.coordinator.rows import transaction_id
+from node.partition.imports import pack_segments
+from node.partition.machine import PartitionMachine
+from node.store.replica.local import LocalReplica
+from node.store.storage.checkpoints import CheckpointStore
+from node.v1 import backup_pb2 as pb
+
+# A capture pins deleted data, so captures are short-lived. A backup needs many only at its end,
+# when it takes them together and they pin the same data.
+CAPTURES_MAX = 1_024
+IDLE_S_MAX = 60.0
+# A piece ends with the segment that takes it beyond this size. A larger segment is a piece of its
+# own, so that the unchanged blocks of a large state are recognized by the next backup.
+_PIECE_BYTES = 1 << 20
+_LARGE_SEGMENT_BYTES = 8 << 10
+
+
+@dataclass(slots=True)
+class Capture:
+    """Holds a partition as it was at one applied index."""
+
+    used_at: float
+    task: asyncio.Task[None] | None = None
+    failure: RequestRefused | None = None
+    summary: pb.CapturePartitionResponse = field(default_factory=pb.CapturePartitionResponse)
+    records: EngineSnapshot | None = None
+    checkpoint: EngineSnapshot | None = None
+    pieces: list[list[bytes]] = field(default_factory=list)  # the segment names of each
+
+    def close(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
+        for snapshot in (self.records, self.checkpoint):
+            if snapshot is not None:
+                snapshot.close()
+        self.records = self.checkpoint = None
+        self.failure = self.failure or capture_lost()
+
+
+class Captures:
+    """Owns the captures on this node, and closes those that their backups have abandoned."""
+
+    def __init__(self, cluster: Cluster, tasks: TaskGroup) -> None:
+        self._cluster = cluster
+        self._engine = cluster.platform.engine
+        self._tasks = tasks
+        self._captures: dict[tuple[int, str], Capture] = {}
+
+    async def open(self, local: LocalReplica, capture_id: str) -> Capture:
+        """Returns the capture with this id, creating it if necessary.
+
+        The work continues if the call times out, so that a repeated call finds it done.
+        """
+        key = local.group_id, capture_id
+        capture = self._captures.get(key)
+        if capture is None:
+            if len(self._captures) >= CAPTURES_MAX:
+                raise RequestRefused("THROTTLED", "too many partitions are being backed up")
+            capture = self._captures[key] = Capture(asyncio.get_running_loop().time())
+            name = f"capture of group {local.group_id}"
+            capture.task = self._tasks.start(self._take(local, capture), name=name)
+            self._tasks.start(self._expire(key, capture), name=f"expiry of the {name}")
+        capture.used_at = asyncio.get_running_loop().time()
+        if capture.task is not None:
+            await asyncio.wait([capture.task])
+        if capture.failure is not None:
+            self.release(local, capture_id)
+            raise capture.failure
+        return capture
+
+    def get(self, local: LocalReplica, capture_id: str) -> Capture:
+        """Raises RequestRefused if the capture has expired or was taken by another leader."""
+        capture = self._captures.get((local.group_id, capture_id))
+        if capture is None or capture.task is not None or capture.failure is not None:
+            raise capture_lost()
+        capture.used_at = asyncio.get_running_loop().time()
+        return capture
+
+    def piece(self, local: LocalReplica, capture_id: str, number: int) -> bytes:
+        capture = self.get(local, capture_id)
+        if number >= len(capture.pieces):
+            raise bad_request("piece", f"the state has {len(capture.pieces)} pieces")
+        assert capture.checkpoint is not None
+        store = CheckpointStore(self._engine, local.group_id)
+        return pack_segments(store.named_segments(capture.checkpoint, capture.pieces[number]))
+
+    def release(self, local: LocalReplica, capture_id: str) -> None:
+        if (capture := self._captures.pop((local.group_id, capture_id), None)) is not None:
+            capture.close()
+
+    async def _expire(self, key: tuple[int, str], capture: Capture) -> None:
+        """Also closes the capture when the node stops, which the engine requires."""
+        loop = asyncio.get_running_loop()
+        try:
+            while capture.failure is None:
+                await asyncio.sleep(1.0)
+                if loop.time() > capture.used_at + IDLE_S_MAX:
+                    break
+        finally:
+            capture.close()
+            if self._captures.get(key) is capture:
+                del self._captures[key]
+
+    async def _take(self, local: LocalReplica, capture: Capture) -> None:
+        try:
+            await local.group.read_index()
+            await self._freeze(local, capture)
+            await self._list_pieces(local, capture)
+        except CorruptRow:
+            self._cluster.renew_checkpoint(local.group)
+            capture.failure = capture_lost()
+        except Exception as error:  # It becomes the answer, and refused_of logs a bug.
+            capture.failure = refused_of(error)
+        capture.task = None
+
+    async def _freeze(self, local: LocalReplica, capture: Capture) -> None:
+        """Takes two snapshots, because a trim may be applied while the checkpoint is written."""
+        index = 0
+
+        def freezing() -> None:
+            nonlocal index
+            if capture.failure is None:
+                index = local.group.applied_index
+                capture.records = self._engine.snapshot()
+                _summarize(local.store.machine, capture.summary)
+
+        await self._cluster.checkpoint(local.group, freezing)
+        if local.group.failure is not None or local.group.checkpoint_index != index:
+            raise capture_lost()
+        capture.checkpoint = self._engine.snapshot()
+
+    async def _list_pieces(self, local: LocalReplica, capture: Capture) -> None:
+        for segments in _pieces(local.group.snapshots.segments(capture.checkpoint)):
+            packed = pack_segments(segments)
+            capture.pieces.append([name for name, _ in segments])
+            capture.summary.pieces.add(sha256=hashlib.sha256(packed).hexdigest(), size=len(packed))
+            await asyncio.sleep(0)
+
+
+def capture_lost() -> RequestRefused:
+    return RequestRefused("SESSION_EXPIRED", "the partition has to be captured again")
+
+
+def letters_digest(machine: PartitionMachine) -> bytes:
+    """Returns a value that changes whenever a dead letter or a redriven record is stored."""
+    origins = sorted(machine.origins.items())
+    return hashlib.sha256(repr(origins).encode()).digest() if origins else b""
+
+
+def last_transaction(machine: PartitionMachine) -> str:
+    """Returns a value that changes whenever a transaction ends."""
+    ended = machine.transactions.last_ended()
+    return "" if ended is None else transaction_id(*ended)
+
+
+def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) -> None:
+    summary.ranges.extend(offset for run in machine.live_ranges() for offset in run)
+    summary.compacted_records, _ = machine.compacted.above(machine.first_offset)
+    summary.compacted_records += sum(one.records for one in machine.transactions.open.values())
+    summary.compaction_serial = machine.compaction_serial
+    summary.wall_time_ms = machine.wall_time_ms
+    summary.next_offset = machine.next_offset
+    summary.letters_digest = letters_digest(machine)
+    summary.last_transaction = last_transaction(machine)
+
+
+def _pieces(segments: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    piece: list[tuple[bytes, bytes]] = []
+    size = 0
+    for name, data in segments:
+        is_large = len(data) >= _LARGE_SEGMENT_BYTES
+        if piece and is_large:
+            yield piece
+            piece, size = [], 0
+        piece.append((name, data))
+        size += len(data)
+        if is_large or size >= _PIECE_BYTES:
+            yield piece
+            piece, size = [], 0
+    if piece:
+        yield piece

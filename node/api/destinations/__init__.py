@@ -1,0 +1,1 @@
+"""Maps the destinations of JMS and STOMP clients to queues and topics."""

@@ -1,0 +1,581 @@
+"""Defines the calls that create the queues and topics of ActiveMQ clients on first use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from cluster import features
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.changes import admitted_change
+from node.api.access.queue_rights import with_chosen_name
+from node.api.access.rules import CREATE_TOPIC, AccessRule, denied, missing_right
+from node.api.admin.service import AdminService
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.api.destinations.directory import (
+    ATTRIBUTE,
+    DEAD_LETTER_QUEUE,
+    DIRECT_SUFFIX,
+    DURABLE_PREFIX,
+    QUEUE_SUFFIX,
+    DestinationDirectory,
+    Subscriber,
+    is_pattern,
+    literal_start,
+    subscriber_of,
+    with_further_word,
+)
+from node.api.queues.following import FollowingApi
+from node.api.queues.named_queues import NamedQueueApi
+from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
+from node.messaging.queues.following.readers import TopicReaders
+from node.messaging.queues.handle import QueueHandle
+from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.queues.service import NamedQueues
+from node.messaging.queues.spec import QueueSpec
+from node.messaging.queues.transient.directory import reply_target
+from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
+from node.messaging.queues.transient.queue import ExclusiveQueue
+from node.messaging.routing.router import Route, RoutedQueue
+from node.messaging.routing.service import RoutingCore
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.queue_settings import subscription_config_of
+from node.store.metadata.topics.subscription_settings import effective_config
+from node.store.metadata.topics.topic_settings import settings_of
+from node.v1.objects_pb2 import AuditedQueue
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import Earliest, StartPosition
+from quorumq.v1.queues_pb2 import (
+    DEATH_REASON_REJECTED,
+    DeathOrigin,
+    DeleteQueueRequest,
+    QueueConfig,
+)
+from quorumq.v1.records_pb2 import Record
+
+__all__ = ["DestinationApi", "ExclusiveQueue", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
+
+T = TypeVar("T")
+
+# A subscriber that is not durable may fall this far behind.
+TOPIC_RETENTION_MS = 3_600_000
+_ATTEMPTS_MAX = 5  # if other callers create or delete the destination meanwhile
+# A client repeats a send as soon as it has noticed that its node is gone.
+_STORAGE = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_ms=600_000)
+# As in ActiveMQ, messages that are not persistent are dropped instead of being dead-lettered.
+_DEAD_LETTER_SELECTOR = (
+    f"JMSDeliveryMode = 'PERSISTENT' OR JMSDestination = 'queue://{DEAD_LETTER_QUEUE}'"
+)
+
+
+class SendTarget(NamedTuple):
+    """Says how the messages of one destination are stored, until the catalog changes."""
+
+    route: Route
+    resource: str  # as ACL entries name it; empty for a reply address of AMQP
+    is_replicated: bool
+    takes_dedup_ids: bool
+    takes_priorities: bool = True
+
+
+def dead_letters(queue: NamedQueue) -> bool:
+    """Returns whether the queue keeps the messages that are rejected."""
+    config = queue.subscription_config
+    has_exchange = effective_config(config).HasField("dead_letter_exchange")
+    return has_exchange or bool(config.dead_letter_topic)
+
+
+class DestinationApi:
+    """Takes names as clients give them, in the caller's namespace. It raises RequestRefused.
+
+    Creating a queue needs `admin` on it, a topic `create`, and a subscriber's queue `consume` on
+    its topic. Finding a destination needs no right, because each use of it is checked.
+    """
+
+    def __init__(
+        self,
+        queues: NamedQueues,
+        routing: RoutingCore,
+        router: PartitionRouter,
+        admin: AdminService,
+        readers: TopicReaders,
+        admission: Admission,
+        *,
+        dead_letters: DeadLetterRouter,
+        on_change: Callable[[Callable[[object], None]], None],
+    ) -> None:
+        self.directory = DestinationDirectory(
+            router.catalog, queues.declarations.directory, queues.transient.directory
+        )
+        self.follow = FollowingApi(readers, admin.partitions, admission).follow
+        self._queues = queues
+        self._routing = routing
+        self._router = router
+        self._catalog = router.catalog
+        self._admission = admission
+        self._create_topic = admission.change(
+            "CreateTopic", admin.topics.create_topic, CREATE_TOPIC
+        )
+        self._delete_topic = admission.change(
+            "DeleteTopic", self._delete_unused_topic, AccessRule(Action.DELETE, "name")
+        )
+        self._admin = admin
+        self._dead_letters = dead_letters
+        self._named = NamedQueueApi(queues, admission)
+        self._watchers: dict[Callable[[], None], None] = {}
+        self._is_change_due = False
+        on_change(self._changed)
+
+    @property
+    def version(self) -> int:
+        """Rises with every change of the catalog."""
+        return self._catalog.version
+
+    def watch(self, listener: Callable[[], None]) -> Callable[[], None]:
+        """Calls the listener soon after the catalog has changed. Returns the way to stop that."""
+        self._watchers[listener] = None
+        return partial(self._watchers.pop, listener, None)
+
+    async def catch_up(self, context: RequestContext, *, is_thorough: bool = False) -> None:
+        """Waits for the destinations that clients of ActiveMQ have been told exist. With
+        `is_thorough` it asks the controller, so that those of all protocols are known."""
+        with AS_REFUSALS:
+            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
+            await self._routing.barrier.catch_up(Deadline.of(context))
+            if is_thorough:
+                await self._routing.topology.refresh(Deadline.of(context))
+
+    def handle(self, queue: NamedQueue) -> QueueHandle:
+        if (handle := self._queues.known(queue.key)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {queue.name} was deleted")
+        return handle
+
+    def may_consume(self, topic: str, subscription: str | None, context: RequestContext) -> bool:
+        return self._allows(context, Permission(Action.CONSUME, topic, subscription))
+
+    def may_see_subscriber(self, subscriber: Subscriber, context: RequestContext) -> bool:
+        needed = self._subscriber_rights(subscriber, context)
+        return any(self._allows(context, replace(one, action=Action.DESCRIBE)) for one in needed)
+
+    def visible_names(self, pattern: str, context: RequestContext, *, of_topics: bool) -> list[str]:
+        """Returns the matching topics or queues on which the caller has any right."""
+        directory, namespace = self.directory, context.namespace
+        if of_topics:
+            found = (
+                (name, _seeing(one.name)) for name, one in directory.topics(namespace, pattern)
+            )
+        else:
+            queues = directory.queues(namespace, pattern)
+            found = ((one.name, _seeing(one.topic, one.subscription)) for one in queues)
+        return [name for name, needed in found if self._allows(context, needed)]
+
+    async def require_visible(
+        self,
+        name: str,
+        action: Action,
+        context: RequestContext,
+        *,
+        is_topic: bool,
+        subscriber: Subscriber | None = None,
+    ) -> None:
+        """Denies the action unless the caller has some right on the name or on what it means."""
+
+        def rule(_request: object, _context: object) -> list[Permission]:
+            directory, namespace, key = self.directory, context.namespace, _key(name, context)
+            rights = [Permission(Action.CREATE, key), _seeing(key)]
+            if is_topic:
+                rights.append(_seeing(directory.topic_resource(namespace, name)))
+            elif (queue := directory.queue(namespace, name)) is not None:
+                rights.append(_seeing(queue.topic, queue.subscription))
+            if subscriber is not None:
+                rights += self._subscriber_rights(subscriber, context)
+                rights.append(_seeing(_key(name + DIRECT_SUFFIX, context)))
+            needed = Permission(action, key, is_for_sending=action is Action.PRODUCE)
+            return [] if any(map(context.has, rights)) else [needed]
+
+        if self._admission.is_enabled and reply_target(name) is None:
+            operation = "Publish" if action is Action.PRODUCE else "Consume"
+            with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
+                await self._admission.authorize(ticket, None, rule)
+
+    def require_consuming(self, queue: NamedQueue, context: RequestContext) -> None:
+        needed = Permission(Action.CONSUME, queue.topic, queue.subscription, alias=queue.key)
+        if not self._allows(context, needed):
+            refused = missing_right(context, needed)
+            self._admission.record_denial("BrowseRecords", context, refused)
+            raise refused
+
+    async def held_record(
+        self, topic: str, place: tuple[int, int], context: RequestContext
+    ) -> Record:
+        """Reads a record again that a queue has delivered to the caller."""
+        request = pb.GetRecordRequest(
+            topic=topic, partition=place[0], offset=place[1], max_message_bytes=2 * BYTES_LIMIT
+        )
+        with AS_REFUSALS:
+            return (await self._admin.partitions.get_record(request, context)).record
+
+    async def store_dead_letter(
+        self, record: Record, queue: str, origin: DeathOrigin, context: RequestContext
+    ) -> None:
+        """Adds a record that the caller holds and has rejected to ActiveMQ.DLQ, which must be open.
+
+        It needs no right, like the dead-lettering of a queue, and modifies the record.
+        """
+        topic = self._catalog.topic_by_name(origin.topic)
+        letter = dead_letter(record, queue, DEATH_REASON_REJECTED, origin, DEAD_LETTER_QUEUE)
+        await self._dead_letters.route_held(
+            context.namespace, DEFAULT_EXCHANGE, topic.topic_id if topic else "", letter
+        )
+
+    # --- sending ---------------------------------------------------------------------------------
+
+    def queue_target(self, namespace: str, name: str) -> SendTarget | None:
+        """Returns None unless a replicated or exclusive queue of this name is ready."""
+        if (queue := self.directory.queue(namespace, name)) is not None:
+            topic = self._catalog.topic_by_id(queue.topic_id)
+            is_ready = not queue.is_opening and not self.lacks_dead_letter_queue(namespace, queue)
+            return self._topic_target(namespace, topic) if topic and is_ready else None
+        if (target := reply_target(name) or self.directory.exclusive(namespace, name)) is None:
+            return None
+        resource = "" if target.is_mailbox else target.key
+        route = self._route(namespace, RoutedQueue(name, resource, target=target))
+        return SendTarget(route, resource, is_replicated=False, takes_dedup_ids=False)
+
+    def topic_target(self, namespace: str, name: str, *, is_open: bool) -> SendTarget | None:
+        """Returns None if `open_topic` has work left, unless it has just been called."""
+        topic = self.directory.topic(namespace, name)
+        if topic is None or not (
+            is_open or not any(self.directory.lacking_member(namespace, name))
+        ):
+            return None
+        return self._topic_target(namespace, topic)
+
+    # --- replicated destinations -----------------------------------------------------------------
+
+    async def find_queue(self, name: str, context: RequestContext) -> NamedQueue | None:
+        await self.catch_up(context)
+        with AS_REFUSALS:
+            key = _key(name, context)
+            queue = await self._queues.declarations.find(key, context, fresh=False)
+            if queue is not None and self.lacks_dead_letter_queue(context.namespace, queue):
+                await self.open_dead_letter_queue(context)
+            return queue
+
+    async def open_queue(self, name: str, context: RequestContext) -> NamedQueue:
+        if (queue := await self.find_queue(name, context)) is not None:
+            return queue
+        key = _key(name, context)
+        spec = QueueSpec(
+            subscription_config=_subscription_config(name, has_groups=True),
+            topic_config=_STORAGE,
+            spare_topic=_key(name + QUEUE_SUFFIX, context),
+        )
+        declare = partial(self._declare, name, spec, context)
+        return await self._change(
+            "DeclareQueue", key, [Permission(Action.ADMIN, key)], context, declare
+        )
+
+    async def open_dead_letter_queue(self, context: RequestContext) -> None:
+        """Needs no right, as the broker uses this queue on its own account."""
+        queue = self.directory.queue(context.namespace, DEAD_LETTER_QUEUE)
+        if queue is None or queue.is_opening:
+            spec = QueueSpec(
+                subscription_config=_subscription_config(DEAD_LETTER_QUEUE, has_groups=True),
+                topic_config=_STORAGE,
+                spare_topic=_key(DEAD_LETTER_QUEUE + QUEUE_SUFFIX, context),
+            )
+            with AS_REFUSALS:
+                await self._declare(DEAD_LETTER_QUEUE, spec, context)
+
+    async def open_topic(self, name: str, context: RequestContext) -> Topic:
+        """Also gives the topic a queue for each subscriber whose patterns match it."""
+        topic = await self._topic(name, context)
+        for queue, subscriber in list(self.directory.lacking_member(context.namespace, name)):
+            try:
+                await self._add_member(queue, subscriber, name, context)
+            except RequestRefused as refused:
+                if refused.reason != "QUOTA":  # The subscriber is told when it connects.
+                    raise
+        return topic
+
+    async def open_subscriber(self, subscriber: Subscriber, context: RequestContext) -> NamedQueue:
+        """Returns the subscriber's queue, and adds missing members. An existing queue is kept."""
+        if (queue := await self.find_queue(subscriber.name, context)) is None:
+            start, topic = StartPosition(), ""
+            for name in subscriber.topics:
+                if not is_pattern(name):
+                    topic = (await self.open_topic(name, context)).name
+            allowed = replace(
+                subscriber,
+                topics=tuple(self._allowed_part(one, context) for one in subscriber.topics),
+            )
+            spec = _subscriber_spec(allowed, "" if subscriber.has_members else topic, start)
+            queue = await self._change(
+                "DeclareQueue",
+                _key(subscriber.name, context),
+                self._subscriber_rights(subscriber, context),
+                context,
+                partial(self._declare, subscriber.name, spec, context),
+            )
+        await self.add_members(subscriber.name, context)
+        return queue
+
+    async def add_members(self, name: str, context: RequestContext) -> None:
+        """Gives an existing subscriber a queue on each matching topic that has none yet."""
+        queue = self.directory.queue(context.namespace, name)
+        if queue is not None and (stored := subscriber_of(queue)) and stored.has_members:
+            for topic, member in self.directory.members(context.namespace, stored).items():
+                if member is None or member.is_opening:
+                    await self._add_member(queue, stored, topic, context)
+
+    async def delete_queue(self, name: str, context: RequestContext) -> None:
+        """Needs `admin`, and fails with OPERATION_CONFLICT if the queue has a consumer."""
+        queue = await self.find_queue(name, context)
+        is_shared = queue is not None and subscriber_of(queue) is not None
+        for one in (name, name + DIRECT_SUFFIX) if is_shared else (name,):
+            await self._named.delete_queue(DeleteQueueRequest(name=one, if_unused=True), context)
+
+    async def delete_topic(self, name: str, context: RequestContext) -> None:
+        """Needs `delete`, and fails with OPERATION_CONFLICT if the topic has a subscription."""
+        await self.catch_up(context, is_thorough=True)
+        if (topic := self.directory.topic(context.namespace, name)) is not None:
+            request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
+            await self._delete_topic(request, context)
+            await self._routing.barrier.spread()
+
+    async def delete_subscriber(self, subscriber: Subscriber, context: RequestContext) -> None:
+        """Fails with OPERATION_CONFLICT if one of its queues has a consumer."""
+
+        async def delete(name: str) -> None:
+            request = DeleteQueueRequest(name=name, if_unused=True)
+            key = _key(name, context)
+            await self._queues.delete(key, request, context, owner=None, check=lambda _: None)
+
+        async def delete_members() -> None:
+            if subscriber.has_members:
+                for member in self.directory.members(context.namespace, subscriber).values():
+                    if member is not None:
+                        await delete(member.name)
+
+        async def run() -> None:
+            # In this order a failure leaves no member behind, nor does a concurrent sender.
+            await delete_members()
+            await delete(subscriber.name)
+            await delete_members()
+
+        key = _key(subscriber.name, context)
+        needed = [replace(one, alias=key) for one in self._subscriber_rights(subscriber, context)]
+        await self._change("DeleteQueue", key, needed, context, run)
+
+    # --- what belongs to a connection ------------------------------------------------------------
+
+    async def hold(
+        self, name: str, owner: QueueOwner, context: RequestContext, *, takes_messages: bool
+    ) -> ExclusiveQueue:
+        """Creates an exclusive queue for any user of the namespace. Raises QueueLocked.
+
+        Without `takes_messages` it only reserves the name, and does not wait for other nodes.
+        """
+        with AS_REFUSALS, await self._admission.admit("DeclareExclusiveQueue", context):
+            authorizer, key = context.authorizer, _key(name, context)
+            if authorizer and not authorizer.is_user_of(context.principal, context.namespace):
+                who = context.principal.name
+                raise denied(f"{who} has no right in the namespace {context.namespace}")
+            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
+            config = QueueConfig(priority_max=PRIORITY_MAX, message_groups=True)
+            for _ in range(_ATTEMPTS_MAX):
+                if (
+                    queue := await self._queues.hold(key, name, config, owner, context)
+                ) is not None:
+                    queue.resource = ""  # No ACL entry can name it in advance.
+                    if takes_messages:
+                        await self._routing.barrier.spread()
+                    return queue
+            raise QueueLocked(name)
+
+    def open_mailbox(self, owner: QueueOwner) -> ExclusiveQueue:
+        """Returns a queue without a name, which ends with its consumer."""
+        return self._queues.open_mailbox(owner)
+
+    def put(self, mailbox: ExclusiveQueue, record: bytes) -> None:
+        """Adds a serialized record to a mailbox of this node, unless that is full."""
+        self._queues.transient.submit(mailbox.target, record, lambda _refused: None)
+
+    # --- internals -------------------------------------------------------------------------------
+
+    def _changed(self, _changes: object) -> None:
+        if self._watchers and not self._is_change_due:
+            self._is_change_due = True
+            asyncio.get_running_loop().call_soon(self._notify)
+
+    def _notify(self) -> None:
+        self._is_change_due = False
+        for listener in list(self._watchers):
+            if listener in self._watchers:
+                listener()
+
+    def _allows(self, context: RequestContext, permission: Permission) -> bool:
+        """Unlike `context.has`, this holds before a call has admitted the context."""
+        admission = self._admission
+        return not admission.is_enabled or admission.authorizer.allows(
+            context.principal, permission
+        )
+
+    def _route(self, namespace: str, queue: RoutedQueue) -> Route:
+        exchange = self._catalog.exchange(namespace, DEFAULT_EXCHANGE)
+        assert exchange is not None, "every namespace has it"
+        return Route(exchange, [queue])
+
+    def _topic_target(self, namespace: str, topic: Topic) -> SendTarget:
+        route = self._route(namespace, RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id))
+        settings = settings_of(topic)
+        return SendTarget(
+            route,
+            topic.name,
+            is_replicated=True,
+            takes_dedup_ids=settings.machine.dedup_window_count > 0,
+            takes_priorities=bool(settings.limits.features & FEATURES["priority"]),
+        )
+
+    def lacks_dead_letter_queue(self, namespace: str, queue: NamedQueue) -> bool:
+        """Returns whether the queue sends its dead letters to an ActiveMQ.DLQ that is missing."""
+        key = effective_config(queue.subscription_config).dead_letter_routing_key
+        return (
+            key == DEAD_LETTER_QUEUE and self.directory.queue(namespace, DEAD_LETTER_QUEUE) is None
+        )
+
+    async def _change(
+        self,
+        operation: str,
+        key: str,
+        needed: Iterable[Permission],
+        context: RequestContext,
+        run: Callable[[], Awaitable[T]],
+    ) -> T:
+        audited = AuditedQueue(name=key)
+        return await admitted_change(
+            self._admission, operation, context, audited=audited, needs=lambda: needed, run=run
+        )
+
+    async def _declare(self, name: str, spec: QueueSpec, context: RequestContext) -> NamedQueue:
+        """Returns the queue of this name, even if another caller has chosen its settings."""
+        if name != DEAD_LETTER_QUEUE:
+            await self.open_dead_letter_queue(context)
+        key, declarations = _key(name, context), self._queues.declarations
+        for _ in range(_ATTEMPTS_MAX):
+            queue = await declarations.declare(key, name, with_chosen_name(key, spec), context)
+            if queue := queue or await declarations.find(key, context, fresh=True):
+                await self._routing.barrier.spread()
+                return queue
+        raise QueueLocked(name)
+
+    async def _topic(self, name: str, context: RequestContext) -> Topic:
+        await self.catch_up(context)
+        if (topic := self.directory.topic(context.namespace, name)) is not None:
+            return topic
+        config = pb.TopicConfig(retention_ms=TOPIC_RETENTION_MS, retention_keeps_backlog=True)
+        config.MergeFrom(_STORAGE)
+        await self.catch_up(context, is_thorough=True)
+        for _ in range(_ATTEMPTS_MAX):
+            if (topic := self.directory.topic(context.namespace, name)) is not None:
+                return topic
+            resource = self.directory.topic_resource(context.namespace, name)
+            try:
+                await self._create_topic(
+                    pb.CreateTopicRequest(name=resource, config=config), context
+                )
+            except RequestRefused as refused:
+                if refused.reason != "ALREADY_EXISTS":
+                    raise
+        raise RequestRefused("OPERATION_CONFLICT", f"topic {name} cannot be created")
+
+    async def _delete_unused_topic(
+        self, request: pb.DeleteTopicRequest, context: RequestContext
+    ) -> pb.DeleteTopicResponse:
+        topic = self._catalog.topic_by_id(request.topic_id)
+        if topic is not None and self._catalog.subscriptions_of(topic.number):
+            raise RequestRefused("OPERATION_CONFLICT", f"topic {topic.name} has subscriptions")
+        return await self._admin.topics.delete_topic(request, context)
+
+    async def _add_member(
+        self, queue: NamedQueue, subscriber: Subscriber, name: str, context: RequestContext
+    ) -> None:
+        """Needs no right, because the subscriber's creator had one for all matching topics."""
+        topic = self.directory.topic(context.namespace, name)
+        own = self._catalog.topic_by_id(queue.topic_id)
+        if topic is None or own is None:
+            return
+        start = StartPosition(time_ms=queue.created_at_ms)
+        if topic.number > own.number and not topic.restored_by:
+            start = StartPosition(earliest=Earliest())
+        member = subscriber.member(name)
+        with AS_REFUSALS:
+            await self._declare(member.name, _subscriber_spec(member, topic.name, start), context)
+
+    def _allowed_part(self, pattern: str, context: RequestContext) -> str:
+        """An entry on `a.*` suffices for the pattern `a.>`, but does not cover the topic `a`."""
+        if (narrower := with_further_word(pattern)) == pattern:
+            return pattern
+        name = literal_start(pattern).removesuffix(".")
+        is_allowed = not name or self.may_consume(
+            self.directory.topic_resource(context.namespace, name), None, context
+        )
+        return pattern if is_allowed else narrower
+
+    def _subscriber_rights(
+        self, subscriber: Subscriber, context: RequestContext
+    ) -> list[Permission]:
+        needed = []
+        for name in subscriber.topics:
+            if is_pattern(name):
+                resource = f"{context.namespace}/{literal_start(name)}*"
+            else:
+                resource = self.directory.topic_resource(context.namespace, name)
+            subscription = None if subscriber.has_members else escape(subscriber.name)
+            needed.append(Permission(Action.CONSUME, resource, subscription))
+        return needed
+
+
+def _seeing(topic: str, subscription: str | None = None) -> Permission:
+    return Permission(Action.DESCRIBE, topic, subscription, via_subscription=subscription is None)
+
+
+def _key(name: str, context: RequestContext) -> str:
+    return f"{context.namespace}/{escape(name)}"
+
+
+def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfig:
+    """Puts the settings into the policy, so that the plain declaration of an AMQP client fits."""
+    policy = QueueConfig(priority_max=PRIORITY_MAX)
+    if name != DEAD_LETTER_QUEUE:
+        policy.dead_letter_exchange = DEFAULT_EXCHANGE
+        policy.dead_letter_routing_key = DEAD_LETTER_QUEUE
+    config = subscription_config_of(QueueConfig(durable=True, message_groups=has_groups), policy)
+    if name == DEAD_LETTER_QUEUE:
+        config.selector = _DEAD_LETTER_SELECTOR
+    return config
+
+
+def _subscriber_spec(subscriber: Subscriber, topic: str, start: StartPosition) -> QueueSpec:
+    is_durable = subscriber.name.startswith(DURABLE_PREFIX)
+    config = _subscription_config(subscriber.name, has_groups=not is_durable)
+    if subscriber.selector:
+        config.selector = subscriber.selector
+    return QueueSpec(
+        subscription_config=config,
+        attributes={ATTRIBUTE: subscriber.stored()},
+        topic=topic,
+        subscription=escape(subscriber.name) if topic else "",
+        start=start,
+    )

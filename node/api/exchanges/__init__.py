@@ -1,0 +1,1 @@
+"""Defines the calls that manage exchanges and bindings, and publish through them."""

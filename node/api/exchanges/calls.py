@@ -1,0 +1,253 @@
+"""Defines the calls of RoutingService, each with the permissions that it needs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.changes import require
+from node.api.access.exchange_rights import exchange_right, forwarding_right
+from node.api.access.rules import AUTHENTICATED
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Action, Permission
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.api.exchanges import topology_listing as forms
+from node.api.exchanges.publish_report import PublishReport
+from node.api.exchanges.publishing import ExchangePublisher
+from node.api.queues.named_queues import NamedQueueApi
+from node.base.records.ingest import HEADERS_MAX
+from node.base.records.origin import remove_exchange
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused, check_within
+from node.messaging.routing.copies import RoutedMessage, no_room
+from node.messaging.routing.service import RoutingCore
+from node.store.metadata.routing.model import StoredBinding
+from node.store.storage.disk_watch import DiskRoom
+from quorumq.v1 import routing_pb2 as pb
+from quorumq.v1.records_pb2 import Header, Record
+
+RECORDS_MAX = 1_000  # in one Publish
+COPIES_MAX = 50_000  # of all its records together
+
+_BindingRequest = pb.BindRequest | pb.UnbindRequest
+
+
+_HEADERS_PER_TURN = 10_000
+
+
+class RoutingApi:
+    """Offers each RPC of routing.proto as `await api.routing.rpc_name(request, context)`."""
+
+    def __init__(
+        self,
+        core: RoutingCore,
+        queues: NamedQueueApi,
+        admission: Admission,
+        usage: NamespaceUsage,
+        disk: DiskRoom,
+    ) -> None:
+        self.barrier = core.barrier
+        self.work = core.work
+        self._core = core
+        self._topology = core.topology
+        self._admission = admission
+        self._new_publisher = partial(ExchangePublisher, core, admission, usage, disk)
+        query, change = admission.query, admission.change
+        self.declare_exchange = change("DeclareExchange", self._declare, _declare_rule)
+        self.get_exchange = query("GetExchange", self._get, partial(_named_rule, Action.DESCRIBE))
+        self.list_exchanges = query("ListExchanges", self._list_exchanges, AUTHENTICATED)
+        self.delete_exchange = change(
+            "DeleteExchange", self._delete, partial(_named_rule, Action.ADMIN)
+        )
+        self.list_bindings = query("ListBindings", self._list_bindings, AUTHENTICATED)
+        self._review_exchange = queues.review_exchange
+        self.declare_queue = queues.declare_queue
+        self.get_queue = queues.get_queue
+        self.list_queues = queues.list_queues
+        self.delete_queue = queues.delete_queue
+        self.purge_queue = queues.purge_queue
+
+    async def bind(
+        self, request: pb.BindRequest, context: RequestContext, *, owns_queue: bool = False
+    ) -> pb.BindResponse:
+        """An adapter sets `owns_queue` if it has checked that no other connection has the queue."""
+
+        async def serve(_request: pb.BindRequest, _context: RequestContext) -> pb.BindResponse:
+            rows = await forms.with_arguments(request, context)
+            check = partial(self._check_bindings, rows, context, owns_queue)
+            return pb.BindResponse(
+                added=await self._topology.bind(rows, Deadline.of(context), check)
+            )
+
+        return await self._admission.change("Bind", serve, self._binding_rule)(request, context)
+
+    async def unbind(
+        self, request: pb.UnbindRequest, context: RequestContext, *, owns_queue: bool = False
+    ) -> pb.UnbindResponse:
+        async def serve(_request: pb.UnbindRequest, _context: RequestContext) -> pb.UnbindResponse:
+            rows = await forms.with_arguments(request, context)
+            check = partial(self._check_bindings, rows, context, owns_queue)
+            removed = await self._topology.unbind(rows, Deadline.of(context), check)
+            return pb.UnbindResponse(removed=removed)
+
+        return await self._admission.change("Unbind", serve, self._binding_rule)(request, context)
+
+    async def open_publisher(self, context: RequestContext) -> ExchangePublisher:
+        """Returns a publisher for the caller's namespace, which the caller must close."""
+        with AS_REFUSALS:
+            ticket = await self._admission.admit("Publish", context)
+        return self._new_publisher(ticket)
+
+    async def publish(
+        self, request: pb.PublishRequest, context: RequestContext
+    ) -> pb.PublishResponse:
+        context = _publishing_context(request, context)
+        with AS_REFUSALS, await self._admission.admit("Publish", context) as ticket:
+            self._admission.quotas.check(context.principal, Traffic.PRODUCE)
+            report = PublishReport(context)
+            publisher = self._new_publisher(ticket, report.note_refusal)
+            messages = await _routed(publisher, request)
+            # A unary call cannot be paused like a connection, so it is refused instead.
+            if not self._core.copies.has_room(self._core.copies.topics_of(messages)):
+                raise no_room()
+            context.client.published += len(messages)
+            failures = await publisher.store(messages)
+            results = await self._core.work.run(report.results(messages, failures))
+            return pb.PublishResponse(results=results)
+
+    async def route(
+        self, request: pb.PublishRequest, context: RequestContext
+    ) -> list[RoutedMessage]:
+        """Authorizes, routes and charges messages, which the caller stores in a transaction."""
+        context = _publishing_context(request, context)
+        with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
+            publisher = self._new_publisher(ticket)
+            messages = await _routed(publisher, request)
+            publisher.check(messages)
+            return messages
+
+    async def _declare(
+        self, request: pb.DeclareExchangeRequest, context: RequestContext
+    ) -> pb.DeclareExchangeResponse:
+        wanted, catalog = forms.stored_exchange(request, context), self._core.catalog
+        await self._review_exchange(wanted.namespace, wanted.name, context)
+        is_new = await self._topology.declare(wanted, Deadline.of(context))
+        row = catalog.exchange(wanted.namespace, wanted.name) or wanted
+        return pb.DeclareExchangeResponse(
+            exchange=forms.exchange_info(catalog, row), already_existed=not is_new
+        )
+
+    async def _get(
+        self, request: pb.GetExchangeRequest, context: RequestContext
+    ) -> pb.GetExchangeResponse:
+        namespace = forms.namespace_in(request.namespace, context)
+        row = await self._topology.exchange(namespace, request.name, Deadline.of(context))
+        return pb.GetExchangeResponse(exchange=forms.exchange_info(self._core.catalog, row))
+
+    async def _delete(
+        self, request: pb.DeleteExchangeRequest, context: RequestContext
+    ) -> pb.DeleteExchangeResponse:
+        namespace = forms.namespace_in(request.namespace, context)
+        existed = await self._topology.delete(
+            namespace, request.name, Deadline.of(context), if_unused=request.if_unused
+        )
+        return pb.DeleteExchangeResponse(existed=existed)
+
+    async def _list_exchanges(
+        self, request: pb.ListExchangesRequest, context: RequestContext
+    ) -> pb.ListExchangesResponse:
+        await self._topology.refresh(Deadline.of(context))
+        return forms.exchange_page(self._core.catalog, request, context)
+
+    async def _list_bindings(
+        self, request: pb.ListBindingsRequest, context: RequestContext
+    ) -> pb.ListBindingsResponse:
+        await self._topology.refresh(Deadline.of(context))
+        return forms.binding_page(self._core, request, context)
+
+    def _binding_rule(
+        self, request: _BindingRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        return self._binding_rights(forms.stored_bindings(request, context))
+
+    def _binding_rights(self, rows: Sequence[StoredBinding]) -> Iterator[Permission]:
+        for row in rows:
+            if row.queue_key:
+                queue = self._core.router.queue(row.queue_key)
+                resource = queue.resource if queue else row.queue_key
+                yield Permission(Action.PRODUCE, resource, alias=row.queue_key)
+            else:
+                yield exchange_right(Action.PRODUCE, row.namespace, row.destination)
+            yield exchange_right(Action.CONSUME, row.namespace, row.source)
+
+    def _check_bindings(
+        self, rows: Sequence[StoredBinding], context: RequestContext, owns_queue: bool
+    ) -> None:
+        require(context, self._binding_rights(rows))
+        for row in rows:
+            if row.queue_key and not owns_queue and self._topology.is_exclusive(row.queue_key):
+                text = f"queue '{row.destination}' is exclusive to a connection"
+                raise RequestRefused("OPERATION_CONFLICT", text)
+
+
+def _named_rule(
+    action: Action,
+    request: pb.GetExchangeRequest | pb.DeleteExchangeRequest,
+    context: RequestContext,
+) -> Iterator[Permission]:
+    yield exchange_right(action, forms.namespace_in(request.namespace, context), request.name)
+
+
+def _declare_rule(
+    request: pb.DeclareExchangeRequest, context: RequestContext
+) -> Iterator[Permission]:
+    wanted = forms.stored_exchange(request, context)
+    yield exchange_right(Action.ADMIN, wanted.namespace, wanted.name)
+    for name in (*wanted.alternate, *wanted.default_alternate):
+        yield forwarding_right(wanted.namespace, name)
+
+
+def _publishing_context(request: pb.PublishRequest, context: RequestContext) -> RequestContext:
+    context = replace(context, namespace=forms.namespace_in(request.namespace, context))
+    if context.deadline is None:
+        context.deadline = asyncio.get_running_loop().time() + HOLD_S
+    return context
+
+
+async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> list[RoutedMessage]:
+    check_within("records", len(request.records), 1, RECORDS_MAX)
+    exchange = forms.checked_text("exchange", request.exchange)
+    more = [
+        forms.checked_text("additional_routing_keys", k) for k in request.additional_routing_keys
+    ]
+    messages: list[RoutedMessage] = []
+    copies = headers = 0
+    for record in request.records:
+        if (headers := headers + len(record.headers)) > _HEADERS_PER_TURN:
+            headers = 0
+            await asyncio.sleep(0)
+        keys = forms.checked_text("subject", record.subject), *more
+        if len(record.headers) <= HEADERS_MAX + 1:
+            remove_exchange(record)
+        else:  # The record is refused when it is stored, and must cost little until then.
+            del record.headers[HEADERS_MAX + 1 :]
+        address = exchange, keys, partial(_headers_of, record), partial(_itself, record)
+        route = publisher.route(*address) or await publisher.resolve(*address)
+        # Each key costs about as much as a copy.
+        if (copies := copies + len(route.destinations) + len(more)) > COPIES_MAX and messages:
+            text = f"one call can make {COPIES_MAX} copies: send fewer records at a time"
+            raise RequestRefused("BATCH_TOO_LARGE", text)
+        messages.append(RoutedMessage(route, record.SerializeToString(), bool(record.dedup_id)))
+    return messages
+
+
+def _headers_of(record: Record) -> Sequence[Header]:
+    return record.headers
+
+
+def _itself(record: Record) -> Record:
+    return record

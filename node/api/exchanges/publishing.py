@@ -1,0 +1,325 @@
+"""Publishes the messages of one caller through exchanges: rights, quotas and back-pressure."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.changes import require
+from node.api.access.exchange_rights import exchange_right
+from node.api.access.reply_topics import may_name_reply
+from node.api.access.rules import denied
+from node.api.access.ticket import Ticket
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Action, Permission
+from node.api.auth.quotas import Traffic
+from node.base.records.batches import batch_of
+from node.base.records.ingest import BatchRefused
+from node.base.records.origin import EXCHANGE_HEADER
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, refused_of
+from node.base.rpc.produce_request import ReceivedProduce
+from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
+from node.messaging.routing.copies import (
+    COPY_BYTES,
+    CopySequence,
+    Failures,
+    RefusalListener,
+    RoutedMessage,
+    answered,
+)
+from node.messaging.routing.matching import TooManySteps
+from node.messaging.routing.paced_work import NotQuick
+from node.messaging.routing.refusals import RefusedByAll
+from node.messaging.routing.router import (
+    KEYS_MAX,
+    STEPS_MAX,
+    Headers,
+    LazyRecord,
+    Route,
+    RoutedQueue,
+    resource_of,
+)
+from node.messaging.routing.service import RoutingCore
+from node.messaging.routing.topology import no_exchange
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.subscription_settings import queue_settings
+from node.store.storage.disk_watch import DiskRoom
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+from quorumq.v1.records_pb2 import Record
+
+__all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "RefusedByAll", "Route", "RoutedMessage"]
+
+# How long a caller without a deadline waits for a leader. An election must not fail a message.
+PATIENCE_S = 60.0
+# A caller waits while it has sent this much to queues in the memory of nodes, without an answer.
+TRANSIENT_BYTES_MAX = 4 << 20
+_MISSING_MAX = 32
+# A paused caller checks this often whether its quotas or the disk allow it to continue.
+_PAUSE_STEP_S = 0.25
+
+
+class ExchangePublisher:
+    """Serves one caller, such as a channel, until `close`. Its messages keep their order.
+
+    For each message, call `route`, and `resolve` if that returns None. Then `submit` the messages,
+    and wait for `room` unless `has_room` is true.
+    """
+
+    def __init__(
+        self,
+        core: RoutingCore,
+        admission: Admission,
+        usage: NamespaceUsage,
+        disk: DiskRoom,
+        ticket: Ticket,
+        on_refusal: RefusalListener | None = None,
+    ) -> None:
+        self._core = core
+        self._admission = admission
+        self._usage = usage
+        self._disk = disk
+        self._ticket = ticket
+        self._context = ticket.context
+        self._namespace = ticket.context.namespace
+        self._is_current = core.barrier.is_current
+        self._router = core.router
+        self._sequence = CopySequence(core.work, ignores_subscribers=True, on_refusal=on_refusal)
+        self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
+        self._transient_bytes = 0
+        self._transient_answered = asyncio.Event()
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Messages that have been submitted are still stored and answered."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._ticket.__exit__()
+
+    def route(
+        self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
+    ) -> Route | None:
+        """Returns the queues for a message, or None if `resolve` has to decide."""
+        if not self._is_current() or self._ticket.revocation is not None or len(keys) > KEYS_MAX:
+            return None
+        if self._context.authorizer is not None:
+            try:
+                if not all(map(self._context.has, self._rights(exchange, keys))):
+                    return None
+            except RequestRefused:
+                return None
+        try:
+            route = self._router.route(self._namespace, exchange, keys, headers, record)
+        except NotQuick:
+            return None
+        if route is None or route.exchange.is_internal:
+            return None
+        return route if route.is_routed or exchange or hash(keys) in self._missing else None
+
+    async def resolve(
+        self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
+    ) -> Route:
+        """Does the same after catching up with the controller. Raises RequestRefused."""
+        if len(keys) > KEYS_MAX:
+            raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
+        await asyncio.sleep(0)  # Nothing below need wait, and each step of it has a cost.
+        if self._ticket.revocation is not None:
+            raise RequestRefused.from_error(self._ticket.revocation.error)
+        with AS_REFUSALS:
+            deadline, ticket = self._deadline(), self._ticket
+            await self._admission.authorize(ticket, None, lambda *_: self._rights(exchange, keys))
+            # Each message is authorized by itself, so losing one right must not end the caller.
+            ticket.permissions.clear()
+            await self._core.topology.exchange(self._namespace, exchange, deadline)
+            if exchange == DEFAULT_EXCHANGE:
+                await self._look_for(keys, deadline)
+            await self._core.barrier.catch_up(deadline)
+            # All publishers that have waited for the controller continue at the same moment.
+            await self._core.copies.link_room()
+        try:
+            route = await self._router.resolve(
+                self._namespace, exchange, keys, headers, STEPS_MAX, record
+            )
+        except TooManySteps:
+            text = f"matching takes more than {STEPS_MAX} steps: use fewer keys or wildcards"
+            raise bad_request("routing_keys", text) from None
+        # A queue that this node has only now learned of may belong to another topic.
+        with AS_REFUSALS:
+            require(self._context, self._rights(exchange, keys))
+        if route is None:
+            raise no_exchange(self._namespace, exchange)
+        if route.exchange.is_internal:
+            raise denied(f"cannot publish to the internal exchange '{exchange}'")
+        return route
+
+    def may_send(self, route: Route) -> bool:
+        """Replaces `route` for a caller that has a route to one topic or queue. If it returns
+        False, `admit` has to decide."""
+        if not self._is_current() or self._ticket.revocation is not None:
+            return False
+        is_free = self._context.authorizer is None
+        return is_free or all(map(self._context.has, _sending_rights(route)))
+
+    async def admit(self, route: Route) -> None:
+        """Raises RequestRefused unless the caller may send to the topic or queue."""
+        if self._ticket.revocation is not None:
+            raise RequestRefused.from_error(self._ticket.revocation.error)
+        with AS_REFUSALS:
+            needed = _sending_rights(route)
+            await self._admission.authorize(self._ticket, None, lambda *_: needed)
+            self._ticket.permissions.clear()
+
+    def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
+        """Passes one result for each message to `done`, in a later turn of the event loop.
+
+        None means that the message is unroutable, or that it is stored and every other copy was
+        refused by the settings of a bound queue. If all were, the result is a RefusedByAll.
+        """
+        failures: Failures = [None] * len(messages)
+        if (refused := self._storage_refusal()) is not None:
+            failures = [refused if message.route.topic_ids else None for message in messages]
+        if self._context.authorizer is not None:
+            size = 0
+            for place, (route, data, _) in enumerate(messages):
+                failures[place] = failures[place] or self._reply_denial(data)
+                size += len(data) * max(1, len(route.destinations))
+            self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
+        if held := sum(
+            len(m.data) + COPY_BYTES * len(m.route.targets) for m in messages if m.route.targets
+        ):
+            self._transient_bytes += held
+            done = partial(self._release, held, done)
+        # A caller without a deadline may never retry, so it is blocked instead of refused.
+        waits = self._context.deadline is None
+        self._core.copies.send(
+            self._sequence, messages, failures, self._deadline().at, done, waits_for_disk=waits
+        )
+
+    def check(self, messages: Sequence[RoutedMessage]) -> None:
+        """Applies the checks and charges of `submit` to messages that a transaction stores
+        instead. Raises RequestRefused if any of them would fail."""
+        if any(message.route.topic_ids for message in messages):
+            self._usage.check(self._namespace)
+        if self._context.authorizer is not None:
+            size = sum(len(data) * max(1, len(route.destinations)) for route, data, _ in messages)
+            self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
+            for message in messages:
+                if (refused := self._reply_denial(message.data)) is not None:
+                    raise refused
+
+    async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
+        """Does the same for any number of copies, and returns the results."""
+        return await answered(messages, self.submit)
+
+    def is_atomic(self, messages: Sequence[RoutedMessage]) -> bool:
+        """Returns whether `store` is all or nothing, so that a commit needs no coordinator.
+
+        That holds for a single copy, unless a full queue would turn it into a dead letter, or
+        could still refuse it when it is due.
+        """
+        if len(messages) != 1 or messages[0].route.extra_copies:
+            return False
+        route, data, _ = messages[0]
+        for target in route.targets:
+            if target.dead_letters_refused or route.delayed or Record.FromString(data).delay_ms:
+                return False
+        catalog = self._core.catalog
+        return not any(
+            (rules := queue_settings(queue.settings).rules) is not None
+            and rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+            for topic in filter(None, map(catalog.topic_by_id, route.topic_ids))
+            for queue in catalog.queues_of(topic.number)
+        )
+
+    @property
+    def has_room(self) -> bool:
+        """Returns whether the quotas, the disk and the queues of the last messages allow more."""
+        return (
+            self._sequence.is_idle
+            and self._transient_bytes < TRANSIENT_BYTES_MAX
+            and not self._pause_s()
+            and self._core.copies.has_room(self._sequence.last_topics)
+        )
+
+    async def room(self) -> None:
+        await self._sequence.idle()
+        while self._transient_bytes >= TRANSIENT_BYTES_MAX:
+            self._transient_answered.clear()
+            await self._transient_answered.wait()
+        await self._core.copies.room(self._sequence.last_topics)
+        while pause_s := self._pause_s():  # noqa: ASYNC110
+            await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
+
+    async def _look_for(self, keys: tuple[str, ...], deadline: Deadline) -> None:
+        """Asks the controller once about unknown queues, because CreateSubscription can make one
+        without waiting for the other nodes."""
+        route = await self._router.resolve(self._namespace, DEFAULT_EXCHANGE, keys, tuple)
+        if route is not None and not route.is_routed and hash(keys) not in self._missing:
+            await self._core.topology.refresh(deadline)
+            self._missing.append(hash(keys))
+
+    def _release(self, size: int, done: Callable[[Failures], None], failures: Failures) -> None:
+        self._transient_bytes -= size
+        self._transient_answered.set()
+        done(failures)
+
+    def _pause_s(self) -> float:
+        if self._disk.full or self._storage_refusal() is not None:
+            return _PAUSE_STEP_S
+        if self._context.authorizer is None:
+            return 0.0
+        return self._admission.quotas.wait_s(self._context.principal, Traffic.PRODUCE)
+
+    def _storage_refusal(self) -> RequestRefused | None:
+        try:
+            self._usage.check(self._namespace)
+        except RequestRefused as refused:
+            return refused
+        return None
+
+    def _deadline(self) -> Deadline:
+        if self._context.deadline is None:
+            return Deadline(PATIENCE_S)
+        return Deadline.of(self._context)
+
+    def _rights(self, exchange: str, keys: Sequence[str]) -> Iterator[Permission]:
+        if exchange != DEFAULT_EXCHANGE:
+            yield exchange_right(Action.PRODUCE, self._namespace, exchange)
+            return
+        for name in keys:
+            with suppress(RequestRefused):  # No queue can have this name.
+                key = resource_of(self._namespace, name)
+                if (queue := self._router.queue(key)) is not None:
+                    yield _sending_right(queue, key)
+                # Only those who received a request know its reply address.
+                elif reply_target(name) is None:
+                    is_late = name.startswith(TEMPORARY_SCHEMES)  # It is dropped, not denied.
+                    yield Permission(Action.PRODUCE, key, is_for_sending=True, is_temporary=is_late)
+
+    def _reply_denial(self, data: bytes) -> RequestRefused | None:
+        if not may_name_reply(data):
+            return None
+        received = ReceivedProduce(wire.ProduceRequest(), batch_of([data]))
+        try:
+            self._admission.reply_rule(received, self._context)
+        except (RequestRefused, BatchRefused) as failure:
+            refused = refused_of(failure)
+            self._admission.record_denial(self._ticket.operation, self._context, refused)
+            return refused
+        return None
+
+
+def _sending_rights(route: Route) -> list[Permission]:
+    return [_sending_right(one) for one in route.destinations if one.resource]
+
+
+def _sending_right(queue: RoutedQueue, key: str = "") -> Permission:
+    is_temporary = queue.target is not None and queue.target.is_temporary
+    return Permission(
+        Action.PRODUCE, queue.resource, is_for_sending=True, is_temporary=is_temporary, alias=key
+    )

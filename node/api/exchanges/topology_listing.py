@@ -1,0 +1,235 @@
+"""Converts exchanges and bindings between their public and stored forms, and lists them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+
+from node.api.access.exchange_rights import describe_right, exchange_right
+from node.api.auth.permissions import Action
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.base.rpc import paging
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.messaging.routing.arguments import arguments_of, stored_arguments
+from node.messaging.routing.hashing import HASH_PROPERTIES
+from node.messaging.routing.router import resource_of
+from node.messaging.routing.service import RoutingCore
+from node.messaging.routing.topology import default_exchange_refusal
+from node.store.metadata.routing.model import (
+    BINDINGS_PER_COMMAND_MAX,
+    DEFAULT_EXCHANGE,
+    PREDECLARED,
+    ROUTING_NAME_BYTES_MAX,
+    ExchangeKind,
+    StoredBinding,
+    StoredExchange,
+)
+from node.store.metadata.routing.tables import RoutingTables
+from node.store.metadata.topics.model import is_short_name
+from quorumq.v1 import routing_pb2 as pb
+
+# One call examines at most this many bindings, so a page may be short although more follow.
+_EXAMINED_MAX = 10_000
+
+_ARGUMENTS_PER_TURN = 5_000
+
+
+def namespace_in(asked: str, context: RequestContext) -> str:
+    namespace = asked or context.namespace
+    if not is_short_name(namespace):
+        text = f"{namespace[:200]!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
+        raise RequestRefused("BAD_NAME", text)
+    return namespace
+
+
+def checked_text(field: str, text: str) -> str:
+    """Returns an exchange's name or a routing key, unless it is too long."""
+    if len(text.encode()) > ROUTING_NAME_BYTES_MAX:
+        raise bad_request(field, f"has more than {ROUTING_NAME_BYTES_MAX} bytes")
+    return text
+
+
+def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext) -> StoredExchange:
+    config = request.config
+    if config.type not in map(int, ExchangeKind):
+        raise bad_request(
+            "config.type", "must be DIRECT, FANOUT, TOPIC, HEADERS or CONSISTENT_HASH"
+        )
+    _check_hash_settings(config)
+    alternate, default_alternate = (
+        (checked_text(f"config.{field}", getattr(config, field)),) if is_set else ()
+        for field, is_set in (
+            ("alternate_exchange", config.HasField("alternate_exchange")),
+            ("default_alternate_exchange", config.HasField("default_alternate_exchange")),
+        )
+    )
+    return StoredExchange(
+        namespace=namespace_in(request.namespace, context),
+        name=checked_text("name", request.name),
+        kind=ExchangeKind(config.type),
+        is_durable=config.durable,
+        is_auto_delete=config.auto_delete,
+        is_internal=config.internal,
+        alternate=alternate,
+        default_alternate=default_alternate,
+        is_delayed=config.delayed,
+        hash_header=checked_text("config.hash_header", config.hash_header),
+        hash_property=config.hash_property,
+    )
+
+
+def _check_hash_settings(config: pb.ExchangeConfig) -> None:
+    field = "config.hash_property" if config.hash_property else "config.hash_header"
+    if config.hash_property not in ("", *HASH_PROPERTIES):
+        raise bad_request(field, f"must be one of {', '.join(HASH_PROPERTIES)}")
+    if config.hash_header and config.hash_property:
+        raise bad_request(field, "cannot be combined with a hash header")
+    is_hashing = config.type == pb.EXCHANGE_TYPE_CONSISTENT_HASH
+    if (config.hash_header or config.hash_property) and not is_hashing:
+        raise bad_request(field, "applies only to a consistent-hash exchange")
+
+
+def stored_bindings(
+    request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
+) -> list[StoredBinding]:
+    """Leaves out the arguments, which no right depends on. `with_arguments` adds them."""
+    namespace = namespace_in(request.namespace, context)
+    check_within("bindings", len(request.bindings), 1, BINDINGS_PER_COMMAND_MAX)
+    return [_stored_binding(namespace, binding) for binding in request.bindings]
+
+
+def _stored_binding(namespace: str, binding: pb.Binding) -> StoredBinding:
+    if binding.WhichOneof("destination") is None:
+        raise bad_request("destination", "must name a queue or an exchange")
+    is_queue = binding.HasField("queue")
+    if binding.source == DEFAULT_EXCHANGE or not (is_queue or binding.exchange):
+        raise default_exchange_refusal()
+    return StoredBinding(
+        namespace=namespace,
+        source=checked_text("source", binding.source),
+        destination=binding.queue if is_queue else checked_text("exchange", binding.exchange),
+        queue_key=resource_of(namespace, binding.queue) if is_queue else "",
+        routing_key=checked_text("routing_key", binding.routing_key),
+    )
+
+
+async def with_arguments(
+    request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
+) -> list[StoredBinding]:
+    rows, count = [], 0
+    for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
+        rows.append(replace(row, arguments=stored_arguments(binding.arguments)))
+        if (count := count + len(binding.arguments)) > _ARGUMENTS_PER_TURN:
+            count = 0
+            await asyncio.sleep(0)
+    return rows
+
+
+def exchange_info(catalog: RoutingTables, row: StoredExchange) -> pb.ExchangeInfo:
+    return pb.ExchangeInfo(
+        name=row.name,
+        namespace=row.namespace,
+        config=pb.ExchangeConfig(
+            type=f"EXCHANGE_TYPE_{row.kind.name}",
+            durable=row.is_durable,
+            auto_delete=row.is_auto_delete,
+            internal=row.is_internal,
+            alternate_exchange=next(iter(row.alternate), None),
+            default_alternate_exchange=next(iter(row.default_alternate), None),
+            delayed=row.is_delayed,
+            hash_header=row.hash_header,
+            hash_property=row.hash_property,
+        ),
+        predeclared=row.name in PREDECLARED,
+        binding_count=len(catalog.bindings_from(row.namespace, row.name)),
+    )
+
+
+def exchange_page(
+    catalog: RoutingTables, request: pb.ListExchangesRequest, context: RequestContext
+) -> pb.ListExchangesResponse:
+    namespaces = {namespace_in(request.namespace, context)}
+    if request.all_namespaces:
+        namespaces = {DEFAULT_NAMESPACE, *catalog.routing_namespaces()}
+    names = [(namespace, name) for namespace in namespaces for name in PREDECLARED]
+    names += [
+        (x.namespace, x.name) for x in catalog.exchanges.values() if x.namespace in namespaces
+    ]
+    visible = sorted(
+        name for name in names if name[1].startswith(request.prefix) and _may_see(context, *name)
+    )
+    # A space sorts before every character of a namespace.
+    chosen, token = paging.page(visible, " ".join, size=request.page_size, token=request.page_token)
+    rows = (catalog.exchange(*name) for name in chosen)
+    return pb.ListExchangesResponse(
+        exchanges=[exchange_info(catalog, row) for row in rows if row], next_page_token=token
+    )
+
+
+def binding_page(
+    core: RoutingCore, request: pb.ListBindingsRequest, context: RequestContext
+) -> pb.ListBindingsResponse:
+    size, after = paging.page_size(request.page_size), paging.after_of(request.page_token) or "0"
+    if not (after.isascii() and after.isdigit()):
+        raise bad_request("page_token", "is not a token of this list")
+    rest = _selected(core.catalog, request, context, after=int(after))
+    response, last = pb.ListBindingsResponse(), 0
+    for row in islice(rest, _EXAMINED_MAX):
+        last = row.number
+        if _may_see_binding(core, row, context):
+            response.bindings.append(_public_binding(row))
+            if len(response.bindings) == size:
+                break
+    if next(rest, None) is not None:
+        response.next_page_token = paging.token_of(str(last))
+    return response
+
+
+def _selected(
+    catalog: RoutingTables, request: pb.ListBindingsRequest, context: RequestContext, *, after: int
+) -> Iterator[StoredBinding]:
+    namespace, rows = namespace_in(request.namespace, context), catalog.bindings
+    if request.source and not request.all_namespaces:
+        rows = catalog.bindings_from(namespace, request.source)
+    elif request.queue and not request.all_namespaces:
+        rows = catalog.bindings_to_queue(resource_of(namespace, request.queue))
+    kind = request.WhichOneof("destination")
+    for number in sorted(number for number in rows if number > after):
+        row = rows[number]
+        destination = "queue" if row.queue_key else "exchange", row.destination
+        if (
+            (request.all_namespaces or row.namespace == namespace)
+            and request.source in ("", row.source)
+            and (kind is None or destination == (kind, getattr(request, kind)))
+        ):
+            yield row
+
+
+def _public_binding(row: StoredBinding) -> pb.Binding:
+    return pb.Binding(
+        namespace=row.namespace,
+        source=row.source,
+        queue=row.destination if row.queue_key else None,
+        exchange=None if row.queue_key else row.destination,
+        routing_key=row.routing_key,
+        arguments=arguments_of(row.arguments),
+    )
+
+
+def _may_see(context: RequestContext, namespace: str, exchange: str) -> bool:
+    return context.authorizer is None or context.has(
+        exchange_right(Action.DESCRIBE, namespace, exchange)
+    )
+
+
+def _may_see_binding(core: RoutingCore, row: StoredBinding, context: RequestContext) -> bool:
+    if context.authorizer is None:
+        return True
+    if not _may_see(context, row.namespace, row.source):
+        return False
+    if not row.queue_key:
+        return _may_see(context, row.namespace, row.destination)
+    queue = core.router.queue(row.queue_key)
+    return queue is not None and context.has(describe_right(queue))

@@ -1,0 +1,1 @@
+"""Defines the calls that declare named queues and consume from them."""

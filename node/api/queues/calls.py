@@ -1,0 +1,191 @@
+"""Defines the calls with which protocol adapters declare and find queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.changes import admitted_change, require
+from node.api.access.queue_rights import queue_right, require_on_queue, with_chosen_name
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.api.queues.named_queues import NamedQueueApi
+from node.base.rpc.errors import RequestRefused
+from node.messaging.queues.replicated.directory import NamedQueue as Queue
+from node.messaging.queues.service import NamedQueues
+from node.messaging.queues.spec import QueueChange, QueueSpec
+from node.store.metadata.topics.names import escape
+from node.v1.objects_pb2 import AuditedQueue
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+from quorumq.v1.queues_pb2 import DeleteQueueRequest
+
+__all__ = ["Queue", "QueueApi", "QueueChange", "QueueSpec"]
+
+
+class QueueApi(NamedQueueApi):
+    """Adds the calls of adapters that keep their own settings in a queue.
+
+    These take queue names as clients give them, in the caller's namespace.
+
+    Any right on a queue's topic lets a caller see the queue, and `admin` lets it manage the queue.
+    The name of a missing queue counts as a topic name.
+    """
+
+    def __init__(self, service: NamedQueues, admission: Admission) -> None:
+        super().__init__(service, admission)
+        self._declarations = service.declarations
+        self._directory = service.declarations.directory
+
+    async def find(
+        self, name: str, context: RequestContext, *, fresh: bool = False
+    ) -> Queue | None:
+        """Asks the controller only if `fresh` is set or this node does not know the queue."""
+        with AS_REFUSALS, await self._admission.admit("FindQueue", context) as ticket:
+            key = _key(name, context)
+            if context.authorizer is not None:
+                await self._admission.authorize(ticket, key, self._describe_rule)
+            queue = await self._declarations.find(key, context, fresh=fresh)
+            if queue is not None and context.authorizer is not None:
+                require(context, [_describe(queue)])
+            return queue
+
+    async def list(self, context: RequestContext, *, prefix: str = "") -> Sequence[Queue]:
+        """Returns the queues that the caller may see, ordered by name."""
+        with AS_REFUSALS, await self._admission.admit("ListQueues", context):
+            queues = await self._declarations.list(context.namespace, context)
+            return [q for q in queues if q.name.startswith(prefix) and context.has(_describe(q))]
+
+    def of_topic(self, topic: str, context: RequestContext) -> Queue | None:
+        """Returns a queue on the topic that an admitted caller may see, as this node knows it."""
+        queues = self._directory.of_topic(context.qualify(topic))
+        return next((queue for queue in queues if context.has(_describe(queue))), None)
+
+    async def declare(
+        self, name: str, spec: QueueSpec, context: RequestContext
+    ) -> tuple[Queue, bool]:
+        """Returns the queue, and whether this call created it. An existing one stays unchanged."""
+        key = _key(name, context)
+        config = _qualified(spec.subscription_config, context)
+        spec = replace(spec, topic=context.qualify(spec.topic) or key, subscription_config=config)
+        spec = with_chosen_name(key, spec)
+
+        def needs() -> Iterator[Permission]:
+            yield Permission(Action.ADMIN, key)
+            yield Permission(Action.ADMIN, spec.topic)
+            yield from _dead_letter_rights(config)
+
+        async def run() -> tuple[Queue, bool]:
+            check = partial(require_on_queue, Action.DESCRIBE, context)
+            response = await self._service.declare(
+                key, name, spec, context, owner=None, check=check
+            )
+            if (queue := self._directory.get(key)) is None:
+                raise RequestRefused(
+                    "OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True
+                )
+            return queue, not response.already_existed
+
+        audited = AuditedQueue(
+            name=key,
+            topic=spec.topic,
+            subscription=spec.subscription,
+            subscription_config=config,
+            topic_config=spec.topic_config,
+        )
+        return await admitted_change(
+            self._admission, "DeclareQueue", context, audited=audited, needs=needs, run=run
+        )
+
+    async def update(
+        self, name: str, change: Callable[[Queue], QueueChange], context: RequestContext
+    ) -> Queue:
+        """Changes a queue's attributes, subscription and topic in one step.
+
+        `change` is called again if the queue has changed meanwhile, and its exceptions propagate.
+        Raises RequestRefused SUBSCRIPTION_NOT_FOUND if there is no such queue.
+        """
+        key = _key(name, context)
+        failures: list[Exception] = []
+        audited = AuditedQueue(name=key)
+
+        def checked(queue: Queue) -> QueueChange:
+            require(context, [Permission(Action.ADMIN, queue.topic, alias=key)])
+            try:
+                wanted = change(queue)
+            except Exception as error:  # Admission would report it as a bug.
+                failures.append(error)
+                raise RequestRefused("BAD_CONFIG", "the adapter refused the change") from error
+            # The settings are known only now, in time for the audit entry with the outcome.
+            audited.CopyFrom(
+                AuditedQueue(
+                    name=key,
+                    subscription_config=wanted.subscription_config,
+                    topic_config=wanted.topic_config,
+                )
+            )
+            if wanted.subscription_config is None:
+                return wanted
+            config = _qualified(wanted.subscription_config, context)
+            if config.dead_letter_topic != queue.subscription_config.dead_letter_topic:
+                require(context, _dead_letter_rights(config))
+            return replace(wanted, subscription_config=config)
+
+        try:
+            return await admitted_change(
+                self._admission,
+                "UpdateQueue",
+                context,
+                audited=audited,
+                needs=lambda: self._admin_rights(key),
+                run=lambda: self._declarations.update(key, checked, context),
+            )
+        except RequestRefused:
+            if not failures:
+                raise
+        raise failures.pop()
+
+    async def delete(self, name: str, context: RequestContext) -> bool:
+        """Deletes a queue with what was created for it, and returns False if there was none."""
+        request = DeleteQueueRequest(name=name)
+
+        async def run() -> bool:
+            return (await self._delete(None, request, context)).existed
+
+        return await admitted_change(
+            self._admission,
+            "DeleteQueue",
+            context,
+            audited=AuditedQueue(name=_key(name, context)),
+            needs=lambda: self._rule(Action.ADMIN)(request, context),
+            run=run,
+        )
+
+    def _describe_rule(self, key: str, context: RequestContext) -> tuple[Permission]:
+        return (queue_right(Action.DESCRIBE, key, self._service.known(key), context),)
+
+    def _admin_rights(self, key: str) -> tuple[Permission]:
+        queue = self._directory.get(key)
+        return (Permission(Action.ADMIN, queue.topic if queue else key, alias=key),)
+
+
+def _key(name: str, context: RequestContext) -> str:
+    return f"{context.namespace}/{escape(name)}"
+
+
+def _describe(queue: Queue) -> Permission:
+    return Permission(Action.DESCRIBE, queue.topic, queue.subscription, alias=queue.key)
+
+
+def _dead_letter_rights(config: SubscriptionConfig) -> Iterator[Permission]:
+    if config.dead_letter_topic:
+        yield Permission(Action.PRODUCE, config.dead_letter_topic)
+
+
+def _qualified(config: SubscriptionConfig, context: RequestContext) -> SubscriptionConfig:
+    copy = SubscriptionConfig()
+    copy.CopyFrom(config)
+    if copy.dead_letter_topic:
+        copy.dead_letter_topic = context.qualify(copy.dead_letter_topic)
+    return copy

@@ -1,0 +1,175 @@
+"""Defines the calls with which protocol adapters push the messages of queues to their clients."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.queue_rights import queue_right
+from node.api.access.ticket import Ticket
+from node.api.auth.permissions import Action
+from node.api.auth.quotas import PrincipalQuotas, Traffic
+from node.api.context import RequestContext
+from node.base.rpc.call import HOLD_S
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.source import (
+    ConsumerConflict,
+    ConsumerOptions,
+    Disposition,
+    MessageSource,
+    PushReceiver,
+    SourcedMessage,
+)
+from node.delivery.selectors import check_selector
+from node.messaging.queues.handle import QueueHandle
+
+__all__ = [
+    "ConsumerConflict",
+    "ConsumingApi",
+    "Consumption",
+    "Disposition",
+    "MessageSource",
+    "PushReceiver",
+    "SourcedMessage",
+]
+
+# A paused consumer checks this often whether its quota has changed.
+_PAUSE_STEP_S = 0.25
+
+
+class Consumption:
+    """Represents an attached consumer until `cancel` is called or its receiver is cancelled.
+
+    It stands between the source and the receiver, to apply the caller's quota and to end the
+    consumer when the caller loses access. Deliveries begin with the first `wake`.
+    """
+
+    def __init__(
+        self,
+        source: MessageSource,
+        receiver: PushReceiver,
+        ticket: Ticket,
+        quotas: PrincipalQuotas,
+    ) -> None:
+        self.source = source
+        self.priority = receiver.priority
+        self.is_auto_ack = receiver.is_auto_ack
+        self.wake = partial(source.wake, self)
+        is_metered = ticket.context.authorizer is not None
+        self.room = self._metered_room if is_metered else receiver.room
+        self.deliver = self._metered_deliver if is_metered else receiver.deliver
+        self._receiver = receiver
+        self._ticket: Ticket | None = ticket
+        self._principal = ticket.context.principal
+        self._quotas = quotas
+        self._pause: asyncio.TimerHandle | None = None
+        ticket.on_revoked = self._revoked
+
+    def cancel(self) -> None:
+        """Stops deliveries. Earlier ones can still be settled through `source`."""
+        if (ticket := self._ticket) is not None:
+            self._ticket = None
+            self.source.detach(self)
+            ticket.__exit__()
+        if self._pause is not None:
+            self._pause.cancel()
+
+    def cancelled(self, why: RequestRefused) -> None:
+        if self._ticket is not None:
+            self.cancel()
+            self._receiver.cancelled(why)
+
+    def _revoked(self) -> None:
+        # The caller is iterating over the tickets, so this one cannot be released at once.
+        if self._ticket is not None and (why := self._ticket.revocation) is not None:
+            asyncio.get_running_loop().call_soon(self.cancelled, why)
+
+    def _metered_room(self) -> int:
+        if self._pause is None and (
+            wait_s := self._quotas.wait_s(self._principal, Traffic.CONSUME)
+        ):
+            loop = asyncio.get_running_loop()
+            self._pause = loop.call_later(min(max(wait_s, 0.001), _PAUSE_STEP_S), self._resume)
+        return self._receiver.room() if self._pause is None else 0
+
+    def _metered_deliver(self, message: SourcedMessage) -> None:
+        if self._quotas.limits(self._principal, Traffic.CONSUME):
+            self._quotas.charge(self._principal, Traffic.CONSUME, message.record.ByteSize())
+        self._receiver.deliver(message)
+
+    def _resume(self) -> None:
+        self._pause = None
+        self.wake()
+
+
+class ConsumingApi:
+    """Needs the right `consume`, except for a reply mailbox."""
+
+    def __init__(self, admission: Admission) -> None:
+        self._admission = admission
+        self._quotas = admission.quotas
+
+    async def consume(
+        self,
+        queue: QueueHandle,
+        receiver: PushReceiver,
+        context: RequestContext,
+        *,
+        is_exclusive: bool = False,
+        selector: str = "",
+        takes_over: bool = False,
+    ) -> Consumption:
+        """Attaches a consumer, once the leaders of a replicated queue have accepted it.
+
+        It receives only the messages that match its `selector`, if it has one.
+        ConsumerOptions explains `takes_over`.
+        """
+        options = ConsumerOptions(selector, takes_over)
+        with AS_REFUSALS:
+            ticket = await self._admission.admit("Consume", context)
+            try:
+                if selector:
+                    check_selector("selector", selector)
+                source = await self._source(queue, ticket, receiver.priority, options)
+                if is_exclusive and queue.is_single_active:
+                    raise ConsumerConflict
+            except BaseException:
+                ticket.__exit__()
+                raise
+            consumption = Consumption(source, receiver, ticket, self._quotas)
+            try:
+                await source.attach(consumption, is_exclusive=is_exclusive, options=options)
+                if ticket.revocation is not None:
+                    raise ticket.revocation
+            except BaseException:
+                consumption.cancel()
+                raise
+            return consumption
+
+    async def take(
+        self, queue: QueueHandle, context: RequestContext
+    ) -> tuple[MessageSource, SourcedMessage | None, int]:
+        """Returns the next message if there is one, the source through which it must be settled,
+        and how many other messages are ready."""
+        with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
+            self._quotas.check(context.principal, Traffic.CONSUME, wait_s_max=HOLD_S)
+            if wait_s := self._quotas.wait_s(context.principal, Traffic.CONSUME):
+                await ticket.sleep(wait_s)
+            source = await self._source(queue, ticket, 0)
+            message, ready = await source.take()
+            if message is not None and context.authorizer is not None:
+                self._quotas.charge(context.principal, Traffic.CONSUME, message.record.ByteSize())
+            return source, message, ready
+
+    async def _source(
+        self,
+        queue: QueueHandle,
+        ticket: Ticket,
+        priority: int,
+        options: ConsumerOptions | None = None,
+    ) -> MessageSource:
+        if queue.resource:
+            needed = queue_right(Action.CONSUME, queue.key, queue, ticket.context)
+            await self._admission.authorize(ticket, None, lambda *_: (needed,))
+        return queue.source(priority, options)

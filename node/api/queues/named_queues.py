@@ -1,0 +1,255 @@
+"""Defines the calls that manage queues by their typed settings, for every protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.queue_rights import (
+    forwarding_rights,
+    queue_right,
+    require_on_queue,
+    with_chosen_name,
+)
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.api.queues.member_queues import MemberQueues
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.paging import page
+from node.messaging.queues.handle import QueueHandle
+from node.messaging.queues.service import NamedQueues
+from node.messaging.queues.spec import spec_of
+from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
+from node.store.metadata.topics.model import is_short_name, namespace_of
+from node.store.metadata.topics.names import escape
+from quorumq.v1 import queues_pb2 as pb
+
+__all__ = ["NamedQueueApi", "QueueHandle", "QueueLocked", "QueueOwner"]
+
+_Named = pb.DeclareQueueRequest | pb.GetQueueRequest | pb.DeleteQueueRequest | pb.PurgeQueueRequest
+
+
+class NamedQueueApi:
+    """Takes the messages of queues.proto. An empty namespace stands for the caller's.
+
+    Declaring and deleting need `admin` on the queue, and purging needs `consume`. An adapter that
+    has exclusive queues passes its connection's `owner`. Using the queue of another connection
+    raises QueueLocked, unless the request has `force`.
+    """
+
+    def __init__(self, service: NamedQueues, admission: Admission) -> None:
+        self._service = service
+        self._admission = admission
+        self._members = MemberQueues(service, admission.catalog)
+        self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
+        self.review_exchange = service.review_exchange
+
+    async def declare_queue(
+        self,
+        request: pb.DeclareQueueRequest,
+        context: RequestContext,
+        owner: QueueOwner | None = None,
+        *,
+        is_server_named: bool = False,
+    ) -> pb.DeclareQueueResponse:
+        """Declares an exclusive queue if there is an `owner`, and otherwise a replicated one.
+
+        An adapter sets `is_server_named` if it has generated the name.
+        """
+        operation = "DeclareQueue" if owner is None else "DeclareExclusiveQueue"
+        declare = partial(self._declare, owner, is_server_named)
+        rule = partial(self._declare_rule, is_server_named)
+        return await self._admission.change(operation, declare, rule)(request, context)
+
+    async def get_queue(
+        self, request: pb.GetQueueRequest, context: RequestContext, owner: QueueOwner | None = None
+    ) -> pb.GetQueueResponse:
+        """Without an `owner`, it describes the exclusive queues of any connection, and adds the
+        refused messages and the member queues."""
+        rule = self._rule(Action.DESCRIBE)
+        call = self._admission.query("GetQueue", partial(self._get, owner), rule)
+        return await call(request, context)
+
+    async def delete_queue(
+        self,
+        request: pb.DeleteQueueRequest,
+        context: RequestContext,
+        owner: QueueOwner | None = None,
+    ) -> pb.DeleteQueueResponse:
+        is_own = owner is not None and any(queue.name == request.name for queue in owner.queues)
+        operation = "DeleteExclusiveQueue" if is_own else "DeleteQueue"
+        rule = self._rule(Action.ADMIN)
+        call = self._admission.change(operation, partial(self._delete, owner), rule)
+        return await call(request, context)
+
+    async def purge_queue(
+        self,
+        request: pb.PurgeQueueRequest,
+        context: RequestContext,
+        owner: QueueOwner | None = None,
+    ) -> pb.PurgeQueueResponse:
+        rule = self._rule(Action.ADMIN if request.force else Action.CONSUME)
+        call = self._admission.change("PurgeQueue", partial(self._purge, owner), rule)
+        return await call(request, context)
+
+    # --- for adapters with connections -----------------------------------------------------------
+
+    def new_owner(self, on_lost: Callable[[str], None]) -> QueueOwner:
+        """Returns the owner of one connection's queues, which the adapter must close."""
+        return self._service.transient.new_owner(on_lost)
+
+    async def open(
+        self, name: str, context: RequestContext, owner: QueueOwner
+    ) -> QueueHandle | None:
+        """Returns a queue to consume from, if the caller has any right on it."""
+        request = pb.GetQueueRequest(name=name)
+        with AS_REFUSALS, await self._admission.admit("FindQueue", context) as ticket:
+            await self._admission.authorize(ticket, request, self._rule(Action.DESCRIBE))
+            return await self._find(request, Action.DESCRIBE, context, owner)
+
+    async def owns(self, name: str, context: RequestContext, owner: QueueOwner) -> bool:
+        """Returns whether the owner has an exclusive queue of this name."""
+        target = self._service.transient.find(context.namespace, name)
+        if target is None or target.is_mailbox or not context.may_list(target.key):
+            return False
+        return (queue := await self.open(name, context, owner)) is not None and queue.is_exclusive
+
+    def open_replies(self, owner: QueueOwner) -> QueueHandle:
+        """Returns a mailbox that ends with its consumer. Its name is an address that anybody can
+        publish to through any node."""
+        return self._service.open_mailbox(owner)
+
+    async def reply_exists(self, address: str) -> bool:
+        """Returns whether a reply address still has its consumer."""
+        return await self._service.transient.has_mailbox(address)
+
+    # --- admitted calls --------------------------------------------------------------------------
+
+    async def _declare(
+        self,
+        owner: QueueOwner | None,
+        is_server_named: bool,
+        request: pb.DeclareQueueRequest,
+        context: RequestContext,
+    ) -> pb.DeclareQueueResponse:
+        key, check = _key(request, context), partial(require_on_queue, Action.ADMIN, context)
+        spec = spec_of(request) if is_server_named else with_chosen_name(key, spec_of(request))
+        return await self._service.declare(
+            key, request.name, spec, context, owner=owner, check=check
+        )
+
+    async def _get(
+        self, owner: QueueOwner | None, request: pb.GetQueueRequest, context: RequestContext
+    ) -> pb.GetQueueResponse:
+        # A second attempt finds a queue that has replaced the one that this node knew.
+        for _ in range(2):
+            if owner is not None:
+                queue = await self._find(request, Action.DESCRIBE, context, owner)
+            else:
+                queue = await self._inspect(request, Action.DESCRIBE, context)
+            if queue is None:
+                break
+            if info := await queue.describe(context, renew=request.renew):
+                if owner is None:
+                    await self._service.add_refusals([queue], [info], context)
+                    await self._members.complete([queue], [info], context, with_counts=True)
+                return pb.GetQueueResponse(queue=info)
+        raise _no_queue(request, context)
+
+    async def _list(
+        self, request: pb.ListQueuesRequest, context: RequestContext
+    ) -> pb.ListQueuesResponse:
+        namespace = None if request.all_namespaces else _namespace(request.namespace, context)
+        names = set(request.names)
+        visible = [
+            queue
+            for queue in await self._service.list(namespace, context)
+            if queue.name.startswith(request.prefix)
+            and (not names or queue.name in names)
+            and context.has(queue_right(Action.DESCRIBE, queue.key, queue, context))
+        ]
+        chosen, token = page(
+            sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
+        )
+        infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
+        await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
+        return pb.ListQueuesResponse(queues=infos, next_page_token=token)
+
+    async def _delete(
+        self, owner: QueueOwner | None, request: pb.DeleteQueueRequest, context: RequestContext
+    ) -> pb.DeleteQueueResponse:
+        check = partial(require_on_queue, Action.ADMIN, context)
+        key = _key(request, context)
+        count = await self._service.delete(key, request, context, owner=owner, check=check)
+        return pb.DeleteQueueResponse(existed=count is not None, deleted_messages=count)
+
+    async def _purge(
+        self, owner: QueueOwner | None, request: pb.PurgeQueueRequest, context: RequestContext
+    ) -> pb.PurgeQueueResponse:
+        action = Action.ADMIN if request.force else Action.CONSUME
+        if request.force:
+            queue = await self._inspect(request, action, context)
+        else:
+            queue = await self._find(request, action, context, owner)
+        # A purge covers what the same caller is shown as the queue's messages.
+        members = self._members.of(queue) if queue is not None and owner is None else []
+        for member in members:
+            require_on_queue(action, context, member)
+        if queue is None or (count := await queue.purge(context)) is None:
+            raise _no_queue(request, context)
+        for member in members:
+            count += await member.purge(context) or 0
+        return pb.PurgeQueueResponse(purged_messages=count)
+
+    async def _find(
+        self, request: _Named, action: Action, context: RequestContext, owner: QueueOwner | None
+    ) -> QueueHandle | None:
+        if (queue := await self._service.find(_key(request, context), owner, context)) is not None:
+            require_on_queue(action, context, queue)
+        return queue
+
+    async def _inspect(
+        self, request: _Named, action: Action, context: RequestContext
+    ) -> QueueHandle | None:
+        if (queue := await self._service.inspect(_key(request, context), context)) is not None:
+            require_on_queue(action, context, queue)
+        return queue
+
+    def _rule(self, action: Action) -> Callable[[_Named, RequestContext], tuple[Permission]]:
+        def rule(request: _Named, context: RequestContext) -> tuple[Permission]:
+            key = _key(request, context)
+            return (queue_right(action, key, self._service.known(key), context),)
+
+        return rule
+
+    def _declare_rule(
+        self, is_server_named: bool, request: pb.DeclareQueueRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        key = _key(request, context)
+        if (queue := self._service.known(key)) is None and not is_server_named:
+            yield Permission(Action.ADMIN, key)  # Anybody can compute a name with its own hash.
+        else:
+            yield queue_right(Action.ADMIN, key, queue, context)
+        namespace = _namespace(request.namespace, context)
+        yield from forwarding_rights(self._admission.catalog, namespace, request)
+
+
+def _namespace(name: str, context: RequestContext) -> str:
+    if name and not is_short_name(name):
+        text = f"{name!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
+        raise RequestRefused("BAD_NAME", text)
+    return name or context.namespace
+
+
+def _key(request: _Named, context: RequestContext) -> str:
+    return f"{_namespace(request.namespace, context)}/{escape(request.name)}"
+
+
+def _place(queue: QueueHandle) -> str:
+    return f"{namespace_of(queue.key)}\0{queue.name}"
+
+
+def _no_queue(request: _Named, context: RequestContext) -> RequestRefused:
+    text = f"no queue {request.name!r} in namespace {_namespace(request.namespace, context)}"
+    return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)

@@ -1,0 +1,1 @@
+"""Defines the calls on Redis streams and their consumer groups."""

@@ -1,0 +1,367 @@
+"""Admits the calls that add, read and remove the entries of Redis streams."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from node.api.access.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
+from node.api.access.reply_topics import may_name_reply
+from node.api.access.rules import AccessRule
+from node.api.access.ticket import Ticket
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Action
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.api.redis_streams.keys import key_of_stream
+from node.api.redis_streams.removal import authorize_removal, remove
+from node.api.transactions.calls import TransactionApi
+from node.base.records.batches import batch_of
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
+from node.log.redis_streams.batch import Added as Added
+from node.log.redis_streams.batch import EntryBatch, added_of, deleted_at_once
+from node.log.redis_streams.batch import NewEntry as NewEntry
+from node.log.redis_streams.batch import TrimRule as TrimRule
+from node.log.redis_streams.pages import page_ids as page_ids
+from node.log.redis_streams.service import EntryService, Reporter
+from node.log.redis_streams.service import Outcomes as Outcomes
+from node.messaging.transactions.work import PlannedBatch
+from node.partition.commands import TransactionRef
+from node.partition.redis_streams.idempotence import DIGEST_BYTES as DIGEST_BYTES
+from node.partition.redis_streams.ids import BLOCK_OFFSETS as BLOCK_OFFSETS
+from node.partition.redis_streams.ids import ID_MAX as ID_MAX
+from node.partition.redis_streams.ids import SEQUENCE_MAX as SEQUENCE_MAX
+from node.partition.redis_streams.ids import Addition as Addition
+from node.partition.redis_streams.ids import Deletion as Deletion
+from node.partition.redis_streams.ids import IdMode as IdMode
+from node.partition.redis_streams.ids import RefPolicy as RefPolicy
+from node.partition.redis_streams.ids import pack_id as pack_id
+from node.partition.redis_streams.ids import unpack_id as unpack_id
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import SubscriptionKind, Topic
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica import codec
+from node.v1 import entries_pb2 as pb
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.messaging_pb2 import AckRequest
+from quorumq.v1.records_pb2 import Record
+
+T = TypeVar("T")
+
+_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
+_READ = AccessRule(Action.CONSUME)
+_DESCRIBE = AccessRule(Action.DESCRIBE)
+_QUALIFY = AccessRule(None)
+_CONFIGURE = (AccessRule(Action.PRODUCE), _READ)
+_CHECKS_PER_TURN = 500
+_CHOSEN_IDS = (IdMode.EXPLICIT, IdMode.NEXT_SEQUENCE)
+
+
+class EntryWriter:
+    """Adds entries to one stream for one caller, without admitting each of them anew.
+
+    It is valid until the catalog changes, and at most until credentials are next reviewed.
+    """
+
+    def __init__(
+        self,
+        service: EntryService,
+        admission: Admission,
+        topic: Topic,
+        group_id: int,
+        context: RequestContext,
+        *,
+        may_trim: bool,
+    ) -> None:
+        self.topic = topic
+        self.group_id = group_id
+        self.limits = settings_of(topic).limits
+        self.takes_runs = not self.limits.requires_keys
+        self._service = service
+        self._catalog, self._quotas = admission.catalog, admission.quotas
+        self._context = context
+        self._may_trim = may_trim
+        self._may_choose_ids = may_trim or key_of_stream(topic) is not None
+        self.record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
+        self._catalog_version = admission.catalog.version
+        self._now = asyncio.get_running_loop().time
+        self._valid_until = self._now() + REVIEW_EVERY_S
+
+    def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
+        """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
+        if not self._accepts(len(entry.record)) or (
+            self._context.authorizer is not None
+            and (
+                (entry.trim is not None and not self._may_trim)
+                or (entry.mode in _CHOSEN_IDS and not self._may_choose_ids)
+                or may_name_reply(entry.record)
+            )
+        ):
+            return None
+        return self.queue(entry, report)
+
+    def offer_run(self, records: Sequence[bytes], report: Reporter[T]) -> asyncio.Future[T] | None:
+        """Queues entries with automatic ids and no trim. If it returns None, they have to be
+        offered singly, and `takes_runs` advises against preparing further runs in vain."""
+        size = sum(map(len, records))
+        if not self._accepts(size) or (
+            self._context.authorizer is not None and any(map(may_name_reply, records))
+        ):
+            self.takes_runs = False
+            return None
+        self.count(len(records), size)
+        return self._service.add_plain(self.group_id, self.limits, records, report)
+
+    def queue(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T]:
+        self.count(1, len(entry.record))
+        return self._service.add(self.group_id, self.limits, entry, report)
+
+    def count(self, entries: int, size: int) -> None:
+        context = self._context
+        context.client.published += entries
+        if context.authorizer is not None:
+            self._quotas.charge(context.principal, Traffic.PRODUCE, size)
+
+    def _accepts(self, size: int) -> bool:
+        context = self._context
+        return (
+            self._catalog.version == self._catalog_version
+            and self._now() <= self._valid_until
+            and self._service.has_room
+            and size <= self.record_bytes_max
+            and not self.limits.requires_keys
+            and (
+                context.authorizer is None
+                or not self._quotas.wait_s(context.principal, Traffic.PRODUCE)
+            )
+        )
+
+
+class AdmittedEntries(NamedTuple):
+    writer: EntryWriter
+    entries: Sequence[NewEntry]
+
+
+class StreamEntriesApi:
+    """Names a stream by its topic and partition. All methods raise RequestRefused."""
+
+    def __init__(
+        self,
+        service: EntryService,
+        router: PartitionRouter,
+        admission: Admission,
+        usage: NamespaceUsage,
+    ) -> None:
+        self._service = service
+        self._router = router
+        self._admission = admission
+        self._usage = usage
+        self._catalog_changed: asyncio.Event | None = None
+        router.watch_catalog(self._wake_waiters)
+
+    async def open_writer(
+        self,
+        topic: str,
+        partition: int,
+        drafts: Sequence[NewEntry],
+        complete: Callable[[int], Awaitable[Sequence[NewEntry]]],
+        context: RequestContext,
+    ) -> AdmittedEntries:
+        """Admits entries, and waits until the caller's quota and the node have room. The caller
+        may then `queue` them. `complete` gives the drafts their records, whose form depends on the
+        largest size that the topic allows."""
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            may_trim = any(entry.trim is not None for entry in drafts)
+            if may_trim:  # A refused XADD must not create its stream.
+                await authorize_removal(self._admission, ticket, topic)
+            found, group_id = await self._find(ticket, topic, partition, (_PRODUCE,))
+            # A chosen id moves the last id as XSETID does, and the highest one ends all appends.
+            if key_of_stream(found) is None and any(one.mode in _CHOSEN_IDS for one in drafts):
+                may_trim = True
+            if may_trim:
+                await authorize_removal(self._admission, ticket, topic, found)
+            await self._service.ensure_version()
+            self._usage.check(found.name)
+            writer = EntryWriter(
+                self._service, self._admission, found, group_id, context, may_trim=may_trim
+            )
+            entries = await complete(writer.record_bytes_max)
+            for count, entry in enumerate(entries, 1):
+                if not count % _CHECKS_PER_TURN:
+                    await asyncio.sleep(0)
+                _check_record(entry.record, writer)
+                if context.authorizer is not None and may_name_reply(entry.record):
+                    request = wire.ProduceRequest(topic=found.name)
+                    received = ReceivedProduce(request, batch_of([entry.record]))
+                    await self._admission.authorize(ticket, received, self._admission.reply_rule)
+            if wait_s := self._admission.quotas.wait_s(context.principal, Traffic.PRODUCE):
+                await ticket.sleep(wait_s)
+            await self._service.wait_for_room(Deadline.of(context))
+            return AdmittedEntries(writer, entries)
+
+    async def add_atomically(
+        self,
+        additions: Sequence[AdmittedEntries],
+        acks: Sequence[AckRequest],
+        transactions: TransactionApi,
+        context: RequestContext,
+    ) -> list[list[Added]]:
+        """Adds the entries that each writer has admitted, and settles records, all or nothing.
+        Entries with unusable ids are left out. Returns the outcomes for each writer."""
+        with AS_REFUSALS:
+            for writer, entries in additions:
+                writer.count(len(entries), sum(len(entry.record) for entry in entries))
+            if len(additions) == 1 and not acks:
+                writer, entries = additions[0]
+                if len(batch := next(_batches(writer, entries))) == len(entries):
+                    request, deadline = batch.request(), Deadline.of(context)
+                    result = await self._service.change(writer.group_id, request, deadline)
+                    return [list(added_of(result))]
+            outcomes: list[list[Added]] = [[] for _ in additions]
+            planned: list[PlannedBatch] = []
+            for (writer, entries), added in zip(additions, outcomes, strict=True):
+                for batch in _batches(writer, (entry._replace(trim=None) for entry in entries)):
+                    if len(planned) > 1:
+                        await asyncio.sleep(0)
+                    planned.append(self._planned(writer, batch, added))
+            await transactions.commit_planned(planned, acks, context)
+            for (writer, entries), added in zip(additions, outcomes, strict=True):
+                await self._trim_committed(writer, entries, added, context)
+            return outcomes
+
+    async def change(
+        self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
+    ) -> pb.EntryResult:
+        """Makes any change other than an addition."""
+        request, deadline = pb.ChangeEntriesRequest(change=change), Deadline.of(context)
+        if change.WhichOneof("kind") in ("configure", "remember"):
+            with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+                _, group_id = await self._find(ticket, topic, partition, _CONFIGURE)
+                return await self._service.change(group_id, request, deadline)
+        with AS_REFUSALS, await self._admission.admit("DeleteRecords", context) as ticket:
+            await authorize_removal(self._admission, ticket, topic)
+            found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
+            run = partial(self._service.change, group_id, request, deadline)
+            return await remove(self._admission, ticket, found, run)
+
+    def deleted_at_once(self, topic: str) -> int:
+        """Returns how many ids one change of the topic, given by its full name, should delete."""
+        catalog = self._router.catalog
+        if (found := catalog.topic_by_name(topic)) is None:
+            return deleted_at_once(0)
+        return deleted_at_once(catalog.count_subscriptions(SubscriptionKind.QUEUE, found.number))
+
+    async def read(
+        self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext
+    ) -> pb.EntryPage:
+        """Returns one page. It has every entry that was acknowledged before the call."""
+        with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
+            found, group_id = await self._find(ticket, topic, partition, (_READ,))
+            quotas = self._admission.quotas
+            if wait_s := quotas.wait_s(context.principal, Traffic.CONSUME):
+                await ticket.sleep(wait_s)
+            deadline = Deadline.of(context, wait_ms=request.wait_ms)
+            with context.client.poll(found.name):
+                page = await ticket.guard(partial(self._service.read, group_id, request, deadline))
+            context.client.delivered += len(page.records)
+            if context.authorizer is not None:
+                quotas.charge(context.principal, Traffic.CONSUME, page.ByteSize())
+            return page
+
+    async def describe(
+        self, topic: str, partition: int, context: RequestContext, *, entries_max: int = 0
+    ) -> pb.EntriesDescription:
+        """Returns only the length and the ids, unless entries are asked for."""
+        with AS_REFUSALS, await self._admission.admit("ListOffsets", context) as ticket:
+            rule = _READ if entries_max else _DESCRIBE
+            _, group_id = await self._find(ticket, topic, partition, (rule,))
+            request = pb.DescribeEntriesRequest(count_max=entries_max)
+            described = await self._service.describe(group_id, request, Deadline.of(context))
+            if entries_max and context.authorizer is not None:
+                size = described.ByteSize()
+                self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+            return described
+
+    def catalog_change(self) -> asyncio.Event:
+        """Returns an event that is set by the next change, which may have created a stream."""
+        self._catalog_changed = self._catalog_changed or asyncio.Event()
+        return self._catalog_changed
+
+    def _wake_waiters(self) -> None:
+        changed, self._catalog_changed = self._catalog_changed, None
+        if changed is not None:
+            changed.set()
+
+    async def _find(
+        self, ticket: Ticket, name: str, partition: int, rules: Sequence[AccessRule]
+    ) -> tuple[Topic, int]:
+        request, deadline = wire.ProduceRequest(topic=name), Deadline.of(ticket.context)
+        await self._admission.authorize(ticket, request, *rules)
+        topic = await self._router.topic(request.topic, None, deadline)
+        topic = await self._router.with_partition(topic, partition, deadline)
+        return topic, self._router.group_id(topic, partition)
+
+    def _planned(self, writer: EntryWriter, batch: EntryBatch, added: list[Added]) -> PlannedBatch:
+        """The batches of a partition are written in order, so `added` is too.
+
+        An acknowledgement that is refused aborts the transaction. Chosen ids are not used until
+        that is ruled out, because other entries could take higher ones before the retry."""
+        request = batch.request()
+
+        async def write(
+            ref: TransactionRef, number: int, deadline: Deadline, commits: bool
+        ) -> None:
+            request.transaction = codec.encode_transaction(ref)
+            request.batch_number, request.commits = number, commits
+            added.extend(added_of(await self._service.change(writer.group_id, request, deadline)))
+
+        partition = writer.topic.group_ids.index(writer.group_id)
+        has_chosen_ids = any(mode in request.change.add.modes for mode in _CHOSEN_IDS)
+        return PlannedBatch(
+            writer.topic,
+            partition,
+            request.batch,
+            is_keyed=False,
+            write=write,
+            follows_inputs=has_chosen_ids,
+        )
+
+    async def _trim_committed(
+        self,
+        writer: EntryWriter,
+        entries: Sequence[NewEntry],
+        added: Sequence[Added],
+        context: RequestContext,
+    ) -> None:
+        """An abort could not undo a trim, so the last one follows the commit."""
+        pairs = zip(entries, added, strict=True)
+        rules = [one.trim for one, how in pairs if one.trim and not isinstance(how, Addition)]
+        if rules:
+            request = pb.ChangeEntriesRequest(change=pb.EntryChange(trim=rules[-1].message()))
+            with suppress(RequestRefused):  # The entries are stored, and the next trim makes up.
+                await self._service.change(writer.group_id, request, Deadline.of(context))
+
+
+def _batches(writer: EntryWriter, entries: Iterable[NewEntry]) -> Iterator[EntryBatch]:
+    batch = EntryBatch(writer.limits)
+    for entry in entries:
+        if not batch.add(entry):
+            yield batch
+            batch = EntryBatch(writer.limits)
+            batch.add(entry)
+    yield batch
+
+
+def _check_record(record: bytes, writer: EntryWriter) -> None:
+    """The leader would refuse the whole batch, which other clients share."""
+    if len(record) > (allowed := writer.record_bytes_max):
+        text = f"the entry has {len(record)} bytes, and the topic allows {allowed}"
+        raise RequestRefused("RECORD_TOO_LARGE", text)
+    if writer.limits.requires_keys and not Record.FromString(record).HasField("key"):
+        text = "the entry has no field 'key', which a compacted topic requires"
+        raise RequestRefused("MALFORMED_BATCH", text)

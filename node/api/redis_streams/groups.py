@@ -1,0 +1,411 @@
+"""Defines the calls with which Redis clients use queue subscriptions as consumer groups."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.changes import admitted_change
+from node.api.access.ticket import Ticket
+from node.api.admin.calls import AdminApi
+from node.api.auth.permissions import Action, Permission
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.api.redis_streams.removal import authorize_removal, remove
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.redis_groups.blocked import Line
+from node.delivery.redis_groups.proposer import READ_ENTRIES_MAX
+from node.delivery.redis_groups.service import REPLY_BYTES_MAX, Group, GroupService, Outcome
+from node.partition.redis_groups.group import PENDING_LEASE_ID
+from node.partition.redis_groups.ids import ID_MAX, id_message, id_of, ids_of
+from node.store.metadata.partition_router import full_name
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
+from node.v1 import pending_pb2 as own
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import messaging_pb2 as messaging
+
+__all__ = [
+    "ID_MAX",
+    "MISSING",
+    "READ_ENTRIES_MAX",
+    "GroupRef",
+    "Outcome",
+    "StreamGroupApi",
+    "StreamRead",
+    "id_message",
+    "id_of",
+    "ids_of",
+]
+
+T = TypeVar("T")
+
+# These reasons mean that the stream or the group does not exist.
+MISSING = ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
+
+_Step = own.GroupStep
+_BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.001, 0.1
+_STREAMS_PER_TURN = 100
+_CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
+_OPERATIONS: dict[int, str] = {
+    _Step.KIND_ACK: "Ack",
+    _Step.KIND_ACK_DELETE: "Ack",
+    _Step.KIND_NACK: "Ack",
+}
+
+
+class GroupRef(NamedTuple):
+    """Names a subscription in one partition of a topic."""
+
+    topic: str
+    partition: int
+    name: str
+
+
+@dataclass(slots=True)
+class StreamRead:
+    """Is one stream's part of a read. Once tried, it has an `outcome` or is `refused`."""
+
+    ref: GroupRef
+    step: own.GroupStep
+    outcome: Outcome | None = None
+    refused: RequestRefused | None = None
+    group: Group | None = None
+
+    @property
+    def has_reply(self) -> bool:
+        """Whether the stream appears in the reply, as a history does even if it is empty."""
+        is_history = self.step.kind == _Step.KIND_READ_HISTORY
+        return self.outcome is not None and (is_history or bool(self.outcome.result.entries.ms))
+
+
+class StreamGroupApi:
+    """Needs the right `consume` on the subscription, `describe` to inspect it, and `admin` to
+    create, move or delete it. Methods raise RequestRefused."""
+
+    def __init__(
+        self,
+        service: GroupService,
+        admission: Admission,
+        admin_api: AdminApi,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._service = service
+        self._router = service.router
+        self._access = service.access
+        self._admission = admission
+        self._admin = admin_api
+        self._wall_ms = wall_ms
+
+    # --- groups ----------------------------------------------------------------------------------
+
+    async def create(self, ref: GroupRef, step: own.GroupStep, context: RequestContext) -> bool:
+        """Returns False if the subscription exists, which a mere consumer may find out."""
+        deadline = Deadline.of(context)
+        with AS_REFUSALS, await self._admission.admit("CreateSubscription", context) as ticket:
+            await self._authorize(ticket, ref, Action.CONSUME)
+            topic = await self._access.topic(context.qualify(ref.topic), None, deadline)
+            group_id = self._router.group_id(topic, ref.partition)
+            if (
+                row := self._access.catalog.subscription_by_name(topic.number, ref.name)
+            ) is not None:
+                known = own.GroupInfoRequest(subscription_ids=[row.subscription_id])
+                if row.kind is not SubscriptionKind.QUEUE:
+                    return False
+                if (await self._service.info(group_id, known, deadline)).groups:
+                    return False
+            step = await self._service.locate(group_id, step, deadline)
+        try:
+            await self._subscribe(ref, topic, step, context)
+        except RequestRefused as refused:
+            if refused.reason != "ALREADY_EXISTS":
+                raise
+            return False
+        return bool((await self.step(ref, step, context)).result.count)
+
+    async def _subscribe(
+        self, ref: GroupRef, topic: Topic, step: own.GroupStep, context: RequestContext
+    ) -> None:
+        config = admin.SubscriptionConfig(
+            kind=admin.SUBSCRIPTION_KIND_QUEUE, leased_records_max=LEASED_RECORDS_MAX
+        )
+        request = admin.CreateSubscriptionRequest(topic=ref.topic, name=ref.name, config=config)
+        if id_of(step.id) and topic.partitions > 1:  # The id means nothing in other partitions.
+            await self._admin.create_subscription(request, context)
+            return
+        if id_of(step.id):
+            request.start.offset = step.position
+            try:
+                await self._admin.create_subscription(request, context)
+                return
+            except RequestRefused as refused:
+                if refused.reason != "OFFSET_OUT_OF_RANGE":  # It was trimmed meanwhile.
+                    raise
+        request.start.earliest.SetInParent()
+        await self._admin.create_subscription(request, context)
+
+    async def destroy(self, ref: GroupRef, context: RequestContext) -> None:
+        await self.check(ref, context)
+        request = admin.DeleteSubscriptionRequest(topic=ref.topic, name=ref.name)
+        await self._admin.delete_subscription(request, context)
+
+    async def check(self, ref: GroupRef, context: RequestContext) -> None:
+        """Returns if the group exists."""
+        with AS_REFUSALS, await self._admission.admit("DescribeSubscription", context) as ticket:
+            await self._authorize(ticket, ref, Action.DESCRIBE)
+            await self._access.fresh(Deadline.of(context))
+            await self._resolve(ref, context)
+
+    async def info(
+        self, ref: GroupRef, context: RequestContext, *, with_consumers: bool
+    ) -> tuple[dict[str, own.GroupInfo], int]:
+        """Returns groups by name, and the leader's time. Without a name in `ref`, these are all
+        that the caller may see."""
+        deadline = Deadline.of(context)
+        request = own.GroupInfoRequest(with_consumers=with_consumers)
+
+        async def ask(group: Group) -> own.GroupInfoResponse:
+            request.subscription_ids[:] = [group.subscription_id]
+            if not (found := await self._service.info(group.group_id, request, deadline)).groups:
+                raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{ref.name} was deleted")
+            return found
+
+        with AS_REFUSALS, await self._admission.admit("DescribeSubscription", context) as ticket:
+            await self._authorize(ticket, ref, Action.DESCRIBE)
+            if ref.name:
+                answer = await self._in_group(ref, context, ask)
+                return {ref.name: answer.groups[0]}, answer.now_ms
+            topic = await self._access.topic(context.qualify(ref.topic), None, deadline)
+            names = {
+                row.subscription_id: row.name
+                for row in self._access.catalog.subscriptions_of(topic.number)
+                if row.kind is SubscriptionKind.QUEUE and context.may_list(topic.name, row.name)
+            }
+            request.subscription_ids.extend(names)
+            group_id = self._router.group_id(topic, ref.partition)
+            answer = await self._service.info(group_id, request, deadline)
+            return {names[one.subscription_id]: one for one in answer.groups}, answer.now_ms
+
+    # --- entries ---------------------------------------------------------------------------------
+
+    async def step(self, ref: GroupRef, step: own.GroupStep, context: RequestContext) -> Outcome:
+        """Applies any step but a read, exactly once."""
+
+        def run(group: Group) -> Awaitable[Outcome]:
+            if step.kind in _CLAIMS:
+                self._service.consumers.note(group, step.consumer, context.client)
+            is_confined = step.force and not context.has(
+                Permission(Action.CONSUME, context.qualify(ref.topic))
+            )
+            return self._service.step(group, step, Deadline.of(context), is_confined=is_confined)
+
+        if step.kind == _Step.KIND_SET_ID:
+            return await self._seek(ref, context, run)
+        operation = _OPERATIONS.get(step.kind, "Pull")
+        with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
+            await self._authorize(ticket, ref, Action.CONSUME)
+            if step.kind == _Step.KIND_ACK_DELETE:
+                await authorize_removal(self._admission, ticket, ref.topic)
+                return await self._in_group(ref, context, partial(self._remove, ticket, ref, run))
+            if is_claim := step.kind in _CLAIMS:
+                await self._await_quota(ticket)
+            outcome = await self._in_group(ref, context, run)
+            if is_claim:
+                self._count_sent(outcome, context)
+            return outcome
+
+    async def _remove(
+        self,
+        ticket: Ticket,
+        ref: GroupRef,
+        run: Callable[[Group], Awaitable[Outcome]],
+        group: Group,
+    ) -> Outcome:
+        topic = self._access.catalog.topic_by_name(full_name(ticket.context.qualify(ref.topic)))
+        if topic is None or group.group_id not in topic.group_ids:
+            raise RequestRefused("TOPIC_NOT_FOUND", f"{ref.topic} was deleted")
+        return await remove(self._admission, ticket, topic, partial(run, group))
+
+    async def _seek(
+        self, ref: GroupRef, context: RequestContext, run: Callable[[Group], Awaitable[Outcome]]
+    ) -> Outcome:
+        return await admitted_change(
+            self._admission,
+            "Seek",
+            context,
+            audited=admin.SeekRequest(topic=context.qualify(ref.topic), subscription=ref.name),
+            needs=lambda: [Permission(Action.ADMIN, context.qualify(ref.topic), ref.name)],
+            run=partial(self._in_group, ref, context, run),
+        )
+
+    async def read(
+        self, reads: Sequence[StreamRead], context: RequestContext, block_ms: int | None
+    ) -> None:
+        """Performs the reads, until one is refused or the reply is full. If none has a reply, it
+        waits for `block_ms`, where 0 means for ever and None not at all."""
+        with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
+            for count, one in enumerate(reads, 1):
+                if not count % _STREAMS_PER_TURN:
+                    await asyncio.sleep(0)
+                await self._authorize(ticket, one.ref, Action.CONSUME)
+                context.client.poll(full_name(context.qualify(one.ref.topic)), one.ref.name)
+                try:
+                    await self._resolve(one.ref, context)
+                except RequestRefused as refused:
+                    one.refused = refused
+                    return
+            await self._await_quota(ticket)
+            since_ms, began = self._wall_ms(), asyncio.get_running_loop().time()
+            size = 0
+            for one in reads:
+                if size >= REPLY_BYTES_MAX or not await self._read(one, context):
+                    return
+                size += 0 if one.outcome is None else one.outcome.size
+            if block_ms is not None and not any(one.has_reply for one in reads):
+                until = began + block_ms / 1000 if block_ms else None
+                with ExitStack() as waiting:
+                    for one in reads:
+                        self._note_waiting(one, context, waiting)
+                    await self._block(reads, ticket, since_ms, until)
+
+    def _note_waiting(self, one: StreamRead, context: RequestContext, until: ExitStack) -> None:
+        """Keeps a blocked reader among the connected consumers, however long it waits."""
+        assert one.group is not None, "a read that was not tried"
+        topic, client = full_name(context.qualify(one.ref.topic)), context.client
+        until.enter_context(client.poll(topic, one.ref.name))
+        until.enter_context(self._service.consumers.waiting(one.group, one.step.consumer, client))
+
+    async def _block(
+        self, reads: Sequence[StreamRead], ticket: Ticket, since_ms: int, until: float | None
+    ) -> None:
+        """The timeout interrupts only the wait, because a read that has begun delivers entries."""
+        backoff_s = 0.0
+        while True:
+            lines = {_line(one): one for one in reversed(reads)}
+            wait = partial(self._service.blocked.wait, list(lines), since_ms, reads[0].step.count)
+            woken = None
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(until):
+                    await asyncio.sleep(backoff_s)
+                    woken = lines[await ticket.guard(wait)]
+            if woken is None or not await self._read(woken, ticket.context, is_woken=True):
+                return
+            if woken.has_reply:
+                return
+            backoff_s = min(max(2 * backoff_s, _BACKOFF_S_MIN), _BACKOFF_S_MAX)
+
+    async def _read(
+        self, one: StreamRead, context: RequestContext, *, is_woken: bool = False
+    ) -> bool:
+        """Returns False if the read is refused."""
+
+        def run(group: Group) -> Awaitable[Outcome]:
+            one.group = group
+            self._service.consumers.note(group, one.step.consumer, context.client)
+            if one.step.kind == _Step.KIND_READ_HISTORY:
+                return self._service.step(group, one.step, Deadline(HOLD_S))
+            return self._service.read_new(group, one.step, Deadline(HOLD_S), is_woken=is_woken)
+
+        try:
+            one.outcome = await self._in_group(one.ref, context, run)
+        except RequestRefused as refused:
+            one.refused = refused
+            return False
+        self._count_sent(one.outcome, context)
+        return True
+
+    async def pending(
+        self, ref: GroupRef, query: own.PendingQuery, context: RequestContext
+    ) -> own.PendingPage:
+        ask = partial(self._service.query, query=query, deadline=Deadline.of(context))
+        with AS_REFUSALS, await self._admission.admit("ListLeases", context) as ticket:
+            await self._authorize(ticket, ref, Action.DESCRIBE)
+            return await self._in_group(ref, context, ask)
+
+    async def prepare_ack(
+        self, ref: GroupRef, entries: own.EntryColumns, context: RequestContext
+    ) -> tuple[list[int], messaging.AckRequest | None]:
+        """Returns the ids that are pending, and the request that acknowledges them within a
+        transaction. That is aborted if one of them is no longer pending."""
+        page = await self.pending(ref, own.PendingQuery(entries=entries), context)
+        if not page.entries.offsets:
+            return [], None
+        request = messaging.AckRequest(topic=ref.topic, subscription=ref.name)
+        settlement = request.settlements.add(partition=ref.partition, lease_id=PENDING_LEASE_ID)
+        settlement.ack.SetInParent()
+        for offset in sorted(page.entries.offsets):
+            if settlement.ranges and settlement.ranges[-1].last + 1 == offset:
+                settlement.ranges[-1].last = offset
+            else:
+                settlement.ranges.add(first=offset, last=offset)
+        return list(ids_of(page.entries)), request
+
+    # --- rights, quotas and names ----------------------------------------------------------------
+
+    async def _authorize(self, ticket: Ticket, ref: GroupRef, *actions: Action) -> None:
+        if ticket.context.authorizer is not None:
+            topic, name = ticket.context.qualify(ref.topic), ref.name or None
+            needs = [
+                Permission(action, topic, name, not name and action is Action.DESCRIBE)
+                for action in actions
+            ]
+            for need in needs:
+                await self._admission.authorize(ticket, None, partial(_just, need))
+
+    async def _await_quota(self, ticket: Ticket) -> None:
+        if ticket.context.authorizer is not None:
+            quotas, principal = self._admission.quotas, ticket.context.principal
+            quotas.check(principal, Traffic.CONSUME, wait_s_max=HOLD_S)
+            if wait_s := quotas.wait_s(principal, Traffic.CONSUME):
+                await ticket.sleep(wait_s)
+
+    def _count_sent(self, outcome: Outcome, context: RequestContext) -> None:
+        context.client.delivered += outcome.done
+        if context.authorizer is not None and outcome.done:
+            self._admission.quotas.charge(context.principal, Traffic.CONSUME, outcome.size)
+
+    async def _resolve(self, ref: GroupRef, context: RequestContext) -> Group:
+        deadline = Deadline.of(context)
+        topic = await self._router.topic(context.qualify(ref.topic), None, deadline)
+        topic = await self._router.with_partition(topic, ref.partition, deadline)
+        row = await self._access.known_subscription(topic, ref.name, None, deadline)
+        topic = self._access.catalog.topic(row.topic) or topic  # It may have been replaced.
+        return Group(self._router.group_id(topic, ref.partition), _queue_id(row))
+
+    async def _in_group(
+        self, ref: GroupRef, context: RequestContext, run: Callable[[Group], Awaitable[T]]
+    ) -> T:
+        """Runs again if this node has missed that the group was deleted and created anew."""
+        group = await self._resolve(ref, context)
+        try:
+            return await run(group)
+        except RequestRefused as refused:
+            if refused.reason not in MISSING:
+                raise
+            await self._access.fresh(Deadline.of(context))
+            if (current := await self._resolve(ref, context)) == group:
+                raise
+        return await run(current)
+
+
+def _just(need: Permission, _request: object, _context: RequestContext) -> tuple[Permission]:
+    return (need,)
+
+
+def _queue_id(row: Subscription) -> str:
+    if row.kind is not SubscriptionKind.QUEUE:
+        text = f"{row.name} is a subscription of kind STREAM, but a consumer group is a QUEUE"
+        raise RequestRefused("BAD_REQUEST", text)
+    return row.subscription_id
+
+
+def _line(read: StreamRead) -> Line:
+    assert read.group is not None, "a read that was not tried"
+    has_claim = read.step.HasField("min_idle_ms")
+    return Line(*read.group, read.step.min_idle_ms if has_claim else None)

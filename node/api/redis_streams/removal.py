@@ -1,0 +1,59 @@
+"""Decides who may remove entries with Redis commands, which takes them from every reader."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from node.api.access.admission import Admission
+from node.api.access.changes import admitted_change
+from node.api.access.ticket import Ticket
+from node.api.auth.permissions import Action, Permission
+from node.api.redis_streams.keys import key_of_stream
+from node.store.metadata.partition_router import full_name
+from node.store.metadata.topics.model import Topic
+from quorumq.v1.admin_pb2 import DeleteRecordsRequest
+
+T = TypeVar("T")
+
+
+async def authorize_removal(
+    admission: Admission, ticket: Ticket, name: str, found: Topic | None = None
+) -> None:
+    """Judges by the topic that was `found`, or else by what this node knows under the name.
+
+    Only the former is final. The latter keeps a caller without rights from looking for topics.
+    """
+    if ticket.context.authorizer is not None:
+        name = full_name(ticket.context.qualify(name))
+
+        def rule(_request: object, _context: object) -> list[Permission]:
+            known = admission.catalog.topic_by_name(name) if ticket.context.may_list(name) else None
+            return _rights(name, found or known)
+
+        await admission.authorize(ticket, None, rule)
+
+
+async def remove(
+    admission: Admission, ticket: Ticket, topic: Topic, run: Callable[[], Awaitable[T]]
+) -> T:
+    """Authorizes and runs a removal. It is audited, unless Redis clients created the topic."""
+    if key_of_stream(topic) is not None:
+        await authorize_removal(admission, ticket, topic.name, topic)
+        return await run()
+    return await admitted_change(
+        admission,
+        "DeleteRecords",
+        ticket.context,
+        audited=DeleteRecordsRequest(topic=topic.name, topic_id=topic.topic_id),
+        needs=lambda: _rights(topic.name, topic),
+        run=run,
+    )
+
+
+def _rights(name: str, topic: Topic | None) -> list[Permission]:
+    """Redis applications trim their own streams routinely, so they need not be able to delete
+    them. A missing topic counts as such a stream, which XADD is about to create."""
+    if topic is None or key_of_stream(topic) is not None:
+        return [Permission(Action.PRODUCE, name), Permission(Action.CONSUME, name)]
+    return [Permission(Action.DELETE, name)]

@@ -1,0 +1,1 @@
+"""Defines the calls that describe, write and read topics, and those of Kafka groups."""

@@ -1,0 +1,76 @@
+"""Lets adapters define topics with configs of their own, place replicas and inspect the disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from google.protobuf.empty_pb2 import Empty
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import ADMIN_CLUSTER, CREATE_TOPIC, AccessRule
+from node.api.admin.service import AdminService
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.store.metadata.topics.kafka_configs import kafka_configs_of
+from node.v1 import definitions_pb2 as own
+
+__all__ = ["DefinitionsApi", "LocalStorage", "kafka_configs_of"]
+
+_CONFIGURE_TOPIC = AccessRule(Action.ALTER_CONFIGS, "name")
+_DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
+_PARTITIONS_PER_TURN = 200
+
+
+class LocalStorage(NamedTuple):
+    """Describes this node's disk. `partition_bytes` is by full topic name and partition."""
+
+    total_bytes: int
+    free_bytes: int
+    partition_bytes: dict[str, dict[int, int]]
+
+
+class DefinitionsApi:
+    """Offers the requests of definitions.proto, whose topic names are full names."""
+
+    def __init__(self, service: AdminService, admission: Admission) -> None:
+        self._admission = admission
+        self._placement = service.placement
+        change, definitions = admission.change, service.definitions
+        self.define_topic = change(
+            "CreateTopic", definitions.define_topic, CREATE_TOPIC, _assignment_rule
+        )
+        self.configure_topic = change("AlterTopic", definitions.configure_topic, _CONFIGURE_TOPIC)
+        self.reassign_replicas = change(
+            "ReassignReplicas", service.placement.reassign_replicas, ADMIN_CLUSTER
+        )
+
+    async def require_cluster_admin(self, operation: str, context: RequestContext) -> None:
+        """Raises RequestRefused unless the caller administers the cluster."""
+        await self._require(operation, context, ADMIN_CLUSTER)
+
+    async def local_storage(self, context: RequestContext) -> LocalStorage:
+        await self._require("DescribeLogDirs", context, _DESCRIBE_CLUSTER)
+        found, work = {}, 0
+        with AS_REFUSALS:
+            for topic in list(self._admission.catalog.topics()):
+                if context.may_list(topic.name):
+                    found[topic.name] = self._placement.local_bytes(topic)
+                if (work := work + topic.partitions) >= _PARTITIONS_PER_TURN:
+                    work = 0
+                    await asyncio.sleep(0)
+            disk = self._placement.disk
+            return LocalStorage(disk.total_bytes, disk.free_bytes, found)
+
+    async def _require(self, operation: str, context: RequestContext, rule: AccessRule) -> None:
+        with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
+            await self._admission.authorize(ticket, Empty(), rule)
+
+
+def _assignment_rule(
+    request: own.DefineTopicRequest, context: RequestContext
+) -> Iterator[Permission]:
+    """Placement affects the load of all topics, so a topic's administrator cannot choose it."""
+    if request.assignments:
+        yield Permission(Action.ADMIN)

@@ -1,0 +1,111 @@
+"""Admits fetches, for protocols whose clients keep their own offsets and poll."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import AccessRule
+from node.api.access.ticket import Ticket
+from node.api.auth.permissions import Action
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.log.read.fetch import ASK_S, FetchService
+from node.log.read.fetch import FetchedPartition as FetchedPartition
+from node.log.read.newest import NewestRecords
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+
+_READ = AccessRule(Action.CONSUME)
+_DESCRIBE = AccessRule(Action.DESCRIBE, via_subscription=True)
+_STEP_PARTITIONS = 500
+
+
+class LogReadingApi:
+    """Offers a fetch in two steps, so that a caller reads only what fits into its response."""
+
+    def __init__(
+        self,
+        service: FetchService,
+        newest: NewestRecords,
+        router: PartitionRouter,
+        admission: Admission,
+    ) -> None:
+        self._service = service
+        self._router = router
+        self._admission = admission
+        self.newest_created = admission.query("ListOffsets", newest.newest_created, _DESCRIBE)
+
+    async def wait(
+        self,
+        partitions: Sequence[FetchedPartition],
+        context: RequestContext,
+        *,
+        min_bytes: int,
+        wait_s: float,
+        woken: asyncio.Event,
+    ) -> None:
+        """Sets the bounds or the refusal of each partition, after waiting for `min_bytes`.
+
+        Setting `woken` ends the wait. Raises RequestRefused if the whole call is refused.
+        """
+        with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
+            await self._resolve_all(partitions, ticket)
+            wait = partial(self._service.wait, min_bytes=min_bytes, wait_s=wait_s, woken=woken)
+            await ticket.guard(partial(wait, partitions, context))
+
+    async def read(
+        self, one: FetchedPartition, context: RequestContext, bytes_max: int
+    ) -> list[wire.Delivery]:
+        """Continues a partition that `wait` has accepted; see `FetchService.read`."""
+        with AS_REFUSALS:
+            if context.authorizer is not None:  # The right may have ended during the wait.
+                with await self._admission.admit("Read", context) as ticket:
+                    await self._admission.authorize(ticket, pb.ReadRequest(topic=one.name), _READ)
+            return await self._service.read(one, context, bytes_max)
+
+    def count_sent(self, delivery: wire.Delivery, size: int, context: RequestContext) -> None:
+        """Charges the caller's quota for a delivery that took `size` bytes of its response."""
+        context.client.delivered += self._service.count_sent(delivery)
+        if context.authorizer is not None:
+            self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+
+    async def _resolve_all(self, partitions: Sequence[FetchedPartition], ticket: Ticket) -> None:
+        deadline = Deadline(ASK_S)
+        topics: dict[str, Topic | RequestRefused] = {}
+        groups: set[int] = set()
+        for count, one in enumerate(partitions, 1):
+            if count % _STEP_PARTITIONS == 0:
+                await asyncio.sleep(0)
+            if one.refused is not None:
+                continue
+            if (topic := topics.get(one.name)) is None:
+                topic = topics[one.name] = await self._topic(one.name, ticket, deadline)
+            if isinstance(topic, RequestRefused):
+                one.refused = topic
+                continue
+            try:
+                if one.partition >= topic.partitions:
+                    topic = await self._router.with_partition(topic, one.partition, deadline)
+                one.topic, one.group_id = topic, self._router.group_id(topic, one.partition)
+                if one.group_id in groups:
+                    raise bad_request("partitions", f"{one.partition} is asked for twice")
+                groups.add(one.group_id)
+            except RequestRefused as refused:
+                one.refused = refused.with_traceback(None)
+
+    async def _topic(self, name: str, ticket: Ticket, deadline: Deadline) -> Topic | RequestRefused:
+        request = pb.ReadRequest(topic=name)
+        try:
+            await self._admission.authorize(ticket, request, _READ)
+            topic = await self._router.topic(request.topic, None, deadline)
+        except RequestRefused as refused:
+            return refused
+        ticket.context.client.poll(topic.name)
+        return topic

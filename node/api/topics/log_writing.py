@@ -1,0 +1,169 @@
+"""Admits batches for a partition that the client chose, from producers that fence themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from typing import NamedTuple
+
+from cluster import features
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import AccessRule, denied
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.options import AuthMode
+from node.api.auth.permissions import ANONYMOUS, Action, Permission
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.base.counters import NodeCounters
+from node.base.records.ingest import BatchLimits
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
+from node.log.produce.service import ProduceService
+from node.partition.commands import SequenceRules, TransactionRef
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.producer_ids import ProducerIds
+from node.store.metadata.topics.topic_settings import settings_of
+from node.v1 import wire_pb2 as wire
+
+_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
+# A token has 63 bits: a MAC, and then the producer id.
+_ID_BITS, _MAC_BITS = 36, 27
+
+
+class AppendTarget(NamedTuple):
+    """Describes a partition to which the caller may produce."""
+
+    topic: str
+    topic_id: str
+    partition: int
+    limits: BatchLimits
+    first_offset: int  # This is what the replica on this node knows, or -1.
+
+
+class SelfFencedSequence(NamedTuple):
+    """Identifies a batch under `SequenceRules.SELF_FENCING`. Epochs start at 0."""
+
+    token: int
+    epoch: int
+    base_sequence: int
+    resumes: bool = False  # See `SequenceRules.RESUMING`.
+    # The coordinator must just have issued this to the caller. `token` is then its producer id.
+    transaction: TransactionRef | None = None
+
+
+class LogWritingApi:
+    """Issues producer tokens, and queues batches in the order of the calls.
+
+    These producers choose their own epochs, so the epoch cannot prove ownership as it does for
+    other unnamed producers. Instead, the token carries a MAC of the id and the principal.
+    """
+
+    def __init__(
+        self,
+        *,
+        service: ProduceService,
+        producer_ids: ProducerIds,
+        router: PartitionRouter,
+        admission: Admission,
+        usage: NamespaceUsage,
+        counters: NodeCounters,
+    ) -> None:
+        self._service = service
+        self._producer_ids = producer_ids
+        self._router = router
+        self._admission = admission
+        self._usage = usage
+        self._counters = counters
+
+    async def open_producer(self, context: RequestContext) -> int:
+        """Returns a token that works for every topic to which the caller may produce."""
+        with AS_REFUSALS, await self._admission.admit("OpenProducer", context):
+            timeout_ms = max(1, int(Deadline.of(context).left_s() * 1000))
+            await self._router.ensure_cluster_version(features.SELF_FENCING)
+            producer_id = await self._producer_ids.next(timeout_ms=timeout_ms)
+            if producer_id >> _ID_BITS:
+                raise RequestRefused("QUOTA", "the cluster has used up its producer ids")
+            self._counters.producers_opened += 1
+            return self._token(producer_id, context.principal.name)
+
+    def count_received(self, size: int, context: RequestContext) -> None:
+        """Charges the caller's quota for a batch, valid or not. Waiting is the adapter's job."""
+        if context.authorizer is not None:
+            self._admission.quotas.charge(context.principal, Traffic.PRODUCE, size)
+
+    async def target(self, topic: str, partition: int, context: RequestContext) -> AppendTarget:
+        """Checks the caller's right and finds the limits, before a batch is decoded."""
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            request = wire.ProduceRequest(topic=topic)
+            await self._admission.authorize(ticket, request, _PRODUCE)
+            deadline = Deadline.of(context)
+            found = await self._router.topic(request.topic, None, deadline)
+            found = await self._router.with_partition(found, partition, deadline)
+            local = self._router.local(self._router.group_id(found, partition))
+            first_offset = -1 if local is None else local.store.machine.first_offset
+            limits = settings_of(found).limits
+            return AppendTarget(found.name, found.topic_id, partition, limits, first_offset)
+
+    async def append(
+        self,
+        target: AppendTarget,
+        batch: bytes,
+        sequence: SelfFencedSequence | None,
+        context: RequestContext,
+    ) -> asyncio.Future[wire.ProduceResponse]:
+        """Returns once the batch has its place. The future is done when it is durable or failed."""
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            request = wire.ProduceRequest(
+                topic=target.topic, topic_id=target.topic_id, partition=target.partition
+            )
+            received = ReceivedProduce(request, batch)
+            if context.authorizer is not None:
+                await self._admission.authorize(ticket, request, _PRODUCE)
+                await self._admission.authorize_replies(ticket, received)
+            transaction = None if sequence is None else sequence.transaction
+            if sequence is not None:
+                if transaction is None:
+                    await self._admission.authorize(ticket, sequence, self._owner_rule)
+                    await self._check_token(sequence, context)
+                _identify(request.producer, sequence)
+            self._usage.check(target.topic)
+            return await self._service.enqueue(
+                received, Deadline.of(context), transaction=transaction
+            )
+
+    async def _check_token(self, sequence: SelfFencedSequence, context: RequestContext) -> None:
+        if not self._is_owned(sequence.token, context):
+            raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
+        await self._router.ensure_cluster_version(features.SELF_FENCING)
+
+    def _owner_rule(
+        self, sequence: SelfFencedSequence, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        if not self._is_owned(sequence.token, context):
+            raise denied(f"producer {sequence.token} was not opened by the caller")
+        return ()
+
+    def _is_owned(self, token: int, context: RequestContext) -> bool:
+        producer_id = token % (1 << _ID_BITS)
+        if self._admission.catalog.producer_by_id(producer_id) is not None:
+            return False  # Even a guessed MAC must not fence a named producer.
+        if token == self._token(producer_id, context.principal.name):
+            return True
+        # A producer that was opened before authentication was enabled continues until required.
+        accepts_unowned = self._admission.mode is not AuthMode.REQUIRED
+        return accepts_unowned and token == self._token(producer_id, ANONYMOUS.name)
+
+    def _token(self, producer_id: int, principal: str) -> int:
+        # Clients only ever see a hash of the cluster id, so it can serve as the key.
+        key = self._admission.catalog.cluster_id.encode()
+        mac = hmac.digest(key, f"producer token {producer_id} {principal}".encode(), "sha256")
+        return int.from_bytes(mac[:4]) >> (32 - _MAC_BITS) << _ID_BITS | producer_id
+
+
+def _identify(producer: wire.ProducerIdentity, sequence: SelfFencedSequence) -> None:
+    producer.producer_id = sequence.token % (1 << _ID_BITS)
+    producer.epoch = sequence.epoch + 1
+    producer.base_sequence = sequence.base_sequence
+    rules = SequenceRules.RESUMING if sequence.resumes else SequenceRules.SELF_FENCING
+    producer.sequence_rules = rules

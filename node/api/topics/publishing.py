@@ -1,0 +1,172 @@
+"""Admits produced batches: rights, producer ownership, reply topics and quotas."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from functools import partial
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.producers import ProducerOwnership
+from node.api.access.rules import AccessRule
+from node.api.access.ticket import Ticket
+from node.api.admin.connections.calls import ClientActivity
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Action
+from node.api.auth.quotas import Traffic
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.base.records.batches import batch_of
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import HOLD_S, Send
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
+from node.log.produce.publications import PublishedRecord as Published
+from node.log.produce.publisher import Publisher
+from node.log.produce.service import ProduceService
+from node.log.produce.unary import UnaryProduce
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.records_pb2 import Record
+
+__all__ = ["PublishApi", "Published", "PublisherApi"]
+
+_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
+
+
+class PublishApi:
+    """Implements `BrokerApi.publish` and `BrokerApi.publish_stream`."""
+
+    def __init__(
+        self,
+        service: ProduceService,
+        unary: UnaryProduce,
+        admission: Admission,
+        ownership: ProducerOwnership,
+        usage: NamespaceUsage,
+    ) -> None:
+        self._service = service
+        self._unary = unary
+        self._admission = admission
+        self._quotas = admission.quotas
+        self._usage = usage
+        self._rules = _PRODUCE, ownership.identity_rule
+
+    async def publish(
+        self, received: ReceivedProduce, context: RequestContext
+    ) -> wire.ProduceResponse:
+        """Stores one batch, and returns when it is durable on a majority of the replicas."""
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            if self._admission.is_enabled:
+                self._quotas.check(context.principal, Traffic.PRODUCE)
+                self._quotas.charge(context.principal, Traffic.PRODUCE, _size(received))
+            if (checks := self._admit(ticket, received)) is not None:
+                await checks
+            response = await self._unary.produce(received, context)
+            context.client.stored(response)
+            return response
+
+    async def publish_stream(
+        self,
+        requests: AsyncIterator[ReceivedProduce],
+        send: Send[wire.ProduceStreamResponse],
+        context: RequestContext,
+    ) -> None:
+        """Stores pipelined batches in order. A batch that fails has the error in its response.
+
+        If the stream is revoked or throttled, the batches that it has accepted are still answered.
+        """
+        with AS_REFUSALS, await self._admission.admit("ProduceStream", context) as ticket:
+            if self._admission.is_enabled:
+                requests = self._paced(requests, ticket)
+            send = partial(_send_counted, send, context.client)
+            await self._service.produce_stream(requests, send, admit=partial(self._admit, ticket))
+
+    def _admit(self, ticket: Ticket, received: ReceivedProduce) -> Awaitable[None] | None:
+        """Returns the checks that remain, unless the caller has no rights or names to resolve."""
+        context, request = ticket.context, received.request
+        context.client.received_bytes += _size(received)
+        if request.producer.sequence_rules:  # To clients, this is an unknown field.
+            request.producer.sequence_rules = 0
+        if context.authorizer is not None or context.namespace != DEFAULT_NAMESPACE:
+            return self._authorize(ticket, received)
+        self._usage.check(context.qualify(request.topic))
+        return None
+
+    async def _authorize(self, ticket: Ticket, received: ReceivedProduce) -> None:
+        await self._admission.authorize(ticket, received.request, *self._rules)
+        if ticket.context.authorizer is not None:
+            await self._service.check_size(received.batch or b"", BYTES_LIMIT)
+            with AS_REFUSALS:
+                await self._admission.authorize_replies(ticket, received)
+        self._usage.check(ticket.context.qualify(received.request.topic))
+
+    async def _paced(
+        self, requests: AsyncIterator[ReceivedProduce], ticket: Ticket
+    ) -> AsyncIterator[ReceivedProduce]:
+        """Pauses a stream that exceeds its quota. Rejecting a batch instead would make all batches
+        behind it fail their sequence check.
+
+        After HOLD_S of pauses the stream ends with THROTTLED, before its client takes the node
+        for hung.
+        """
+        principal, paused_s = ticket.context.principal, 0.0
+        read = partial(anext, aiter(requests), None)
+        while (received := await ticket.guard(read)) is not None:
+            self._quotas.check(principal, Traffic.PRODUCE, wait_s_max=max(0.0, HOLD_S - paused_s))
+            paused_before_s = paused_s
+            for step_s in self._quotas.pauses(principal, Traffic.PRODUCE, _size(received)):
+                await ticket.sleep(step_s)
+                paused_s += step_s
+            if paused_s == paused_before_s:
+                paused_s = 0.0
+            yield received
+
+
+class PublisherApi:
+    """Publishes single messages for protocol adapters, in batches that all callers share."""
+
+    def __init__(self, publisher: Publisher, admission: Admission, usage: NamespaceUsage) -> None:
+        self._publisher = publisher
+        self._admission = admission
+        self._quotas = admission.quotas
+        self._usage = usage
+
+    async def publish(
+        self,
+        topic: str,
+        records: Sequence[Record],
+        context: RequestContext,
+        *,
+        topic_id: str | None = None,
+    ) -> list[Published | RequestRefused]:
+        """Returns one result for each record, once those that are stored are durable.
+
+        The records keep their order within each partition. The call raises RequestRefused only if
+        it accepts none of them, for example because of the caller's rights or quotas.
+        """
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            topic = context.qualify(topic)
+            encoded = [record.SerializeToString() for record in records]
+            if context.authorizer is not None:
+                await self._admit(ticket, topic, encoded)
+            self._usage.check(topic)
+            context.client.published += len(records)
+            return await self._publisher.publish(topic, topic_id, records, encoded, context)
+
+    async def _admit(self, ticket: Ticket, topic: str, encoded: Sequence[bytes]) -> None:
+        received = ReceivedProduce(wire.ProduceRequest(topic=topic), batch_of(encoded))
+        self._quotas.check(ticket.context.principal, Traffic.PRODUCE)
+        self._quotas.charge(ticket.context.principal, Traffic.PRODUCE, _size(received))
+        await self._admission.authorize(ticket, received.request, _PRODUCE)
+        await self._admission.authorize_replies(ticket, received)
+
+
+def _send_counted(
+    send: Send[wire.ProduceStreamResponse],
+    client: ClientActivity,
+    response: wire.ProduceStreamResponse,
+) -> Awaitable[None]:
+    client.stored(response.produced)
+    return send(response)
+
+
+def _size(received: ReceivedProduce) -> int:
+    return len(received.batch or b"")

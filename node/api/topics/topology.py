@@ -1,0 +1,107 @@
+"""Shows adapters the nodes of the cluster, and the topics that a caller may see."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from cluster.controller.model import REPLICATION_FACTOR_MAX
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import missing_right
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
+from node.store.metadata.topics.topic_settings import with_defaults
+from node.store.metadata.topology import PartitionMove, PartitionPlace, Topology
+
+__all__ = [
+    "BYTES_LIMIT",
+    "REPLICATION_FACTOR",
+    "REPLICATION_FACTOR_MAX",
+    "PartitionMove",
+    "PartitionPlace",
+    "Topic",
+    "TopologyApi",
+    "with_defaults",
+]
+
+_NAMES_PER_TURN = 500
+
+
+class TopologyApi:
+    """Offers what GetMetadata does, but for any number of topics and with a result for each.
+
+    Any authenticated caller may see the nodes, so those calls take no context.
+    """
+
+    def __init__(self, topology: Topology, admission: Admission) -> None:
+        self._topology = topology
+        self._admission = admission
+        self._catalog = admission.catalog
+        self.listeners = topology.listeners
+        self.active_nodes = topology.active_nodes
+        self.node_of = self._catalog.machine_of
+        self.takes_replicas = topology.takes_replicas
+        self.places = topology.places
+        self.moves = topology.moves
+        self.await_current = topology.await_current
+        self.await_leaders = topology.await_leaders
+
+    @property
+    def cluster_id(self) -> str:
+        return self._topology.cluster_id
+
+    @property
+    def controller(self) -> int:
+        return self._topology.controller
+
+    async def all_topics(self, context: RequestContext) -> list[Topic]:
+        """Returns the topics that the caller may describe."""
+        with AS_REFUSALS, await self._admission.admit("ListTopics", context):
+            await self._topology.catch_up(Deadline.of(context))
+            return [topic for topic in self._catalog.topics() if context.may_list(topic.name)]
+
+    async def find_topics(
+        self,
+        names: Collection[str],
+        context: RequestContext,
+        *,
+        within_s: float,
+        is_for_sending: bool,
+    ) -> dict[str, Topic | RequestRefused]:
+        """Returns each topic by its full name, or why the caller cannot have it.
+
+        It waits up to `within_s` for changes that were made through other nodes. See Permission
+        for `is_for_sending`.
+        """
+        with AS_REFUSALS, await self._admission.admit("GetMetadata", context):
+            is_fresh = not names or await self._topology.catch_up(Deadline(within_s))
+            found = {}
+            for count, name in enumerate(names, 1):
+                found[name] = self._find(
+                    name, context, is_fresh=is_fresh, is_for_sending=is_for_sending
+                )
+                if count % _NAMES_PER_TURN == 0:
+                    await asyncio.sleep(0)
+            return found
+
+    def _find(
+        self, name: str, context: RequestContext, *, is_fresh: bool, is_for_sending: bool
+    ) -> Topic | RequestRefused:
+        needed = Permission(
+            Action.DESCRIBE, name, via_subscription=True, is_for_sending=is_for_sending
+        )
+        may_list = context.has(needed)
+        if may_list and (topic := self._catalog.topic_by_name(name)) is not None:
+            return topic
+        if not is_fresh:
+            text = f"topic {name} is not known here, and the controller has no leader"
+            return RequestRefused("NO_LEADER", text)
+        if may_list:
+            return RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {name}")
+        denial = missing_right(context, Permission(Action.DESCRIBE, name))
+        self._admission.record_denial("GetMetadata", context, denial)
+        return denial

@@ -1,0 +1,1 @@
+"""Defines the transactional calls of native clients and protocol adapters."""

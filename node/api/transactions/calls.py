@@ -1,0 +1,318 @@
+"""Defines the calls of TransactionService, and the transactions of protocol adapters."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+
+from cluster import features
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import AUTHENTICATED, AccessRule, Rule, missing_right
+from node.api.access.ticket import Ticket
+from node.api.access.transaction_callers import (
+    auditing_denial,
+    id_key,
+    may_on_row,
+    named_caller,
+    namespace_rule,
+    session_caller,
+)
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Action, Permission
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.api.exchanges.calls import RoutingApi
+from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, RoutedMessage
+from node.api.transactions.fenced import FencedTransactionApi, ProducerEpoch
+from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.produce_request import ReceivedProduce
+from node.delivery.queue.receipts import subscription_of
+from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.messaging.transactions.inspection import Found
+from node.messaging.transactions.service import TransactionService
+from node.messaging.transactions.steps import TIMEOUT_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
+from node.messaging.transactions.work import PlannedBatch
+from node.store.metadata.objects.schedule_sessions import CREATING_PREFIX
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import transactions_pb2 as pb
+from quorumq.v1.messaging_pb2 import AckRequest
+
+__all__ = ["TIMEOUT_MS_MAX", "ProducerEpoch", "TransactionApi"]
+
+STEP_ITEMS_MAX = 20_000
+SESSION_BYTES_MAX = 64
+
+_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
+_CONSUME = AccessRule(Action.CONSUME, "topic", "subscription")
+_RETRY_S = 0.05
+
+AckResolver = Callable[[AckRequest, Call], Awaitable[Rule]]
+_Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
+
+_CHECKED_AT_ONCE = 250  # A message with a reply address has to be parsed.
+
+
+class TransactionApi:
+    """Offers each RPC of transactions.proto as `await api.transactions.rpc_name(request, context)`.
+
+    An adapter that buffers a transaction uses `commit_buffered`, and Kafka's uses `fenced`.
+    """
+
+    def __init__(
+        self,
+        service: TransactionService,
+        routing: RoutingApi,
+        resolve_acks: AckResolver,
+        admission: Admission,
+        usage: NamespaceUsage,
+    ) -> None:
+        self._service = service
+        self._inspector = service.inspector
+        self._routing = routing
+        self._resolve_acks = resolve_acks
+        self._admission = admission
+        self._usage = usage
+        # These are the idle sessions of buffered transactions, each with its last number.
+        self._sessions: list[tuple[str, int]] = []
+        self.fenced = FencedTransactionApi(service.fenced, admission)
+        query = admission.query
+        self.open_transactional_producer = query(
+            "OpenTransactionalProducer", self._open, namespace_rule
+        )
+        self.list_transactions = query("ListTransactions", self._list, AUTHENTICATED)
+        self.describe_transaction = query("DescribeTransaction", self._describe, AUTHENTICATED)
+        self.abort_transaction = admission.change("AbortTransaction", self._abort, AUTHENTICATED)
+
+    @property
+    def is_available(self) -> bool:
+        """Whether all nodes support transactions."""
+        return self._admission.catalog.counters.machine_version >= features.TRANSACTIONS
+
+    async def transact(
+        self, request: pb.TransactRequest, context: RequestContext
+    ) -> pb.TransactResponse:
+        with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
+            _check_step(request)
+            if request.HasField("producer"):
+                name = request.producer
+                caller = named_caller(name.namespace, name.transactional_id, context)
+            else:
+                caller = session_caller(request.session, context)
+            messages: list[RoutedMessage] = []
+            if request.end != pb.TRANSACTION_END_ABORT:
+                _merge_acks(request)
+                await self._authorize(ticket, request)
+                for publish in request.publishes:
+                    messages += await self._routing.route(publish, context)
+            with auditing_denial(self._admission, ticket):
+                steps, deadline = self._service.steps, Deadline.of(context)
+                response = await steps.transact(caller, request, messages, deadline)
+            if request.end != pb.TRANSACTION_END_ABORT:
+                count = sum(one.batch.record_count for one in request.records)
+                context.client.published += count + len(messages)
+            return response
+
+    async def commit_buffered(
+        self,
+        publisher: ExchangePublisher,
+        messages: Sequence[RoutedMessage],
+        acks: Sequence[AckRequest],
+        context: RequestContext,
+        session: str = "",
+    ) -> None:
+        """Stores messages that `publisher` has routed and settles records, all or nothing.
+
+        A transaction that creates schedules needs a `session` from `new_creating_session`.
+        Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
+        """
+        with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
+            for first in range(0, len(messages), _CHECKED_AT_ONCE):
+                if first:
+                    await asyncio.sleep(0)
+                publisher.check(messages[first : first + _CHECKED_AT_ONCE])
+            await self._commit_once(ticket, messages, (), acks, session)
+
+    def new_creating_session(self) -> str:
+        """Returns a session for one transaction, whose outcome pending schedules can await."""
+        return CREATING_PREFIX + self._new_session()
+
+    async def commit_planned(
+        self, planned: Sequence[PlannedBatch], acks: Sequence[AckRequest], context: RequestContext
+    ) -> None:
+        """Does the same for batches that another part of the API has admitted."""
+        with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
+            await self._commit_once(ticket, (), planned, acks)
+
+    async def _commit_once(
+        self,
+        ticket: Ticket,
+        messages: Sequence[RoutedMessage],
+        planned: Sequence[PlannedBatch],
+        acks: Sequence[AckRequest],
+        own_session: str = "",
+    ) -> None:
+        context = ticket.context
+        step = pb.TransactRequest(
+            acks=acks, end=pb.TRANSACTION_END_COMMIT, timeout_ms=int(2_000 * PATIENCE_S)
+        )
+        await self._authorize(ticket, step)
+        if self._sessions and not own_session:
+            session, number = self._sessions.pop()
+        else:
+            session, number = own_session or self._new_session(), 0
+        step.session, step.number = session, number + 1
+        deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
+        if await self._commit(step, messages, planned, context, deadline) and not own_session:
+            self._sessions.append((session, step.number))
+
+    async def _commit(
+        self,
+        step: pb.TransactRequest,
+        messages: Sequence[RoutedMessage],
+        planned: Sequence[PlannedBatch],
+        context: RequestContext,
+        deadline: Deadline,
+    ) -> bool:
+        """Returns whether the commit has reached all partitions."""
+        caller, is_in_doubt = session_caller(step.session, context), False
+        while True:
+            try:
+                response = await self._service.steps.transact(
+                    caller, step, messages, deadline, drops_refused=True, planned=planned
+                )
+            except RequestRefused as refused:
+                error = refused.error
+                if refused.reason == "TRANSACTION_ABORTED":
+                    raise
+                is_in_doubt |= not error.outcome_known
+                if (
+                    not error.retriable
+                    or not deadline.left_s()
+                    or refused.reason == "NODE_DRAINING"
+                ):
+                    if is_in_doubt:
+                        raise RequestRefused("OUTCOME_UNKNOWN", error.message) from None
+                    raise
+                await asyncio.sleep(_RETRY_S)
+            else:
+                return response.state == pb.TRANSACTION_STATE_COMMITTED
+
+    def _new_session(self) -> str:
+        return f"{self._service.random.randrange(0, 1 << 128):032x}"
+
+    async def _authorize(self, ticket: Ticket, step: pb.TransactRequest) -> None:
+        context, admission = ticket.context, self._admission
+        if step.records or step.publishes:
+            admission.quotas.check(context.principal, Traffic.PRODUCE)
+        for number, records in enumerate(step.records):
+            if number:
+                await asyncio.sleep(0)
+            await admission.authorize(ticket, records, _PRODUCE)
+            self._usage.check(context.qualify(records.topic))
+            batch = records.batch.SerializeToString()
+            if is_costly(batch):
+                await self._routing.work.run(check_size(batch, BYTES_LIMIT))
+            if context.authorizer is not None:
+                admission.quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
+                received = ReceivedProduce(wire.ProduceRequest(topic=records.topic), batch)
+                await admission.authorize_replies(ticket, received)
+        for acks in step.acks:
+            rule = await self._resolve_acks(acks, context)
+            await admission.authorize(ticket, acks, rule, admission.reply_rule.of_settlements)
+        for positions in step.positions:
+            await admission.authorize(ticket, positions, _CONSUME)
+
+    async def _open(
+        self, request: pb.OpenTransactionalProducerRequest, context: RequestContext
+    ) -> pb.OpenTransactionalProducerResponse:
+        caller = named_caller(request.namespace, request.transactional_id, context)
+        with auditing_denial(self._admission, Ticket("OpenTransactionalProducer", context)):
+            opened = await self._service.fenced.open(caller, TIMEOUT_MS, None, Deadline.of(context))
+        producer = pb.TransactionalProducer(
+            transactional_id=request.transactional_id,
+            namespace=caller.key.partition("/")[0],
+            producer_id=opened.producer_id,
+            epoch=opened.epoch,
+        )
+        return pb.OpenTransactionalProducerResponse(producer=producer)
+
+    async def _list(
+        self, request: pb.ListTransactionsRequest, context: RequestContext
+    ) -> pb.ListTransactionsResponse:
+        is_visible = partial(may_on_row, Action.DESCRIBE, context)
+        return await self._inspector.page(request, is_visible, context)
+
+    async def _describe(
+        self, request: pb.DescribeTransactionRequest, context: RequestContext
+    ) -> pb.DescribeTransactionResponse:
+        info = self._inspector.info(await self._find(request, context), context)
+        return pb.DescribeTransactionResponse(transaction=info)
+
+    async def _abort(
+        self, request: pb.AbortTransactionRequest, context: RequestContext
+    ) -> pb.AbortTransactionResponse:
+        found = await self._find(request, context)
+        if not may_on_row(Action.ADMIN, context, found.row):
+            raise missing_right(context, Permission(Action.ADMIN))
+        found = await self._inspector.abort(found, Deadline.of(context))
+        return pb.AbortTransactionResponse(transaction=self._inspector.info(found, context))
+
+    async def _find(self, request: _Target, context: RequestContext) -> Found:
+        if request.WhichOneof("target") is None:
+            raise bad_request("transaction_id", "or transactional_id is required")
+        key = ""
+        if request.HasField("transactional_id"):
+            key = id_key(request.namespace, request.transactional_id, context)
+        is_visible = partial(may_on_row, Action.DESCRIBE, context)
+        deadline = Deadline.of(context)
+        return await self._inspector.one(key, request.transaction_id, is_visible, deadline)
+
+
+def _check_step(step: pb.TransactRequest) -> None:
+    if not step.HasField("producer") and not 1 <= len(step.session.encode()) <= SESSION_BYTES_MAX:
+        raise bad_request(
+            "session", f"must have 1 to {SESSION_BYTES_MAX} bytes, or name a producer"
+        )
+    check_within("number", step.number, 1, NUMBER_MAX)
+    if step.end not in pb.TransactionEnd.values():
+        raise bad_request("end", f"{step.end} is not known")
+    if step.end == pb.TRANSACTION_END_ABORT:
+        return
+    if step.timeout_ms:
+        check_within("timeout_ms", step.timeout_ms, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX)
+    count = 0
+    for items in _item_counts(step):
+        if (count := count + items) > STEP_ITEMS_MAX:
+            text = f"a step may have {STEP_ITEMS_MAX} entries: divide it into several steps"
+            raise RequestRefused("BATCH_TOO_LARGE", text)
+
+
+def _merge_acks(step: pb.TransactRequest) -> None:
+    """Joins the entries of each subscription. Receipts are opaque, so clients send one each."""
+    if len(step.acks) < 2:
+        return
+    merged: list[AckRequest] = []
+    latest: dict[tuple[str, ...], AckRequest] = {}
+    for acks in step.acks:
+        receipt = next((one.receipts[0] for one in acks.settlements if one.receipts), "")
+        names = acks.topic, acks.topic_id, acks.subscription, acks.subscription_id
+        key = *names, receipt and subscription_of(receipt, "acks.settlements.receipts")
+        known = latest.get(key)
+        if known is None or len(known.settlements) + len(acks.settlements) > SETTLEMENTS_MAX:
+            merged.append(known := AckRequest())
+            latest[key] = known
+        known.MergeFrom(acks)
+    del step.acks[:]
+    step.acks.extend(merged)
+
+
+def _item_counts(step: pb.TransactRequest) -> Iterator[int]:
+    yield len(step.records)
+    yield from (max(1, len(one.records)) for one in step.publishes)
+    yield from (max(1, len(one.positions)) for one in step.positions)
+    for acks in step.acks:
+        yield not acks.settlements
+        yield from (max(1, len(one.ranges) + len(one.receipts)) for one in acks.settlements)

@@ -1,0 +1,905 @@
+"""What a node can be told: one table, four sources.
+
+    flags  >  environment QUORUMQ_*  >  TOML file (--config)  >  defaults
+
+The fields of NodeConfig are the table: each one has its meaning, unit and default here, its flag
+(`--data-dir`), its variable (`QUORUMQ_DATA_DIR`) and its key in the file (`data_dir`) follow from
+the name, and docs/reference/configuration.md is generated from it. A contradiction is a
+ConfigError: one line that names the setting and where its value came from.
+
+Unknown keys of the file are refused, for they are typing errors. Unknown variables are not:
+orchestrators put their own there (QUORUMQ_SERVICE_HOST), and clients read QUORUMQ_SERVERS.
+"""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import os
+import re
+import tomllib
+from collections.abc import Callable, Mapping
+from dataclasses import Field, dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any
+
+from cluster.worker_address import WORKER_ID_STEP, worker_endpoint
+from node.base.config_values import (
+    ValueRefused,
+    parse_bytes,
+    parse_duration_ms,
+    parse_endpoint,
+    parse_host_patterns,
+    parse_names,
+    parse_networks,
+    parse_number,
+    parse_origin_patterns,
+    parse_path,
+    parse_peers,
+    parse_text,
+    port_of,
+    show,
+)
+from node.base.cpus import usable_cpus
+
+ENVIRONMENT_PREFIX = "QUORUMQ_"
+AUTH_MODES = ("disabled", "permissive", "required")
+TLS_MODES = ("allowed", "preferred", "required")
+# In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
+FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp", "redis", "openwire", "stomp")
+ACTIVEMQ_LISTENERS = ("openwire", "stomp", "stomp_websocket")
+# The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
+PROTOCOLS = ("sqs", "kafka", "amqp", "redis", *ACTIVEMQ_LISTENERS)
+CLIENT_LISTENERS = ("grpc", "http", *PROTOCOLS)
+PROXY_HEADERS = ("x-forwarded-for", "forwarded")
+LOG_FORMATS = ("json", "console")
+LOG_LEVELS = ("debug", "info", "warning", "error")
+WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
+NODE_ID_MAX = (1 << 31) - 1
+WORKERS_MAX = 32
+WORKERS_DIRECTORY = "workers"
+_PORT_RANGES = ("kafka_listen", "kafka_advertise", "worker_listen", "worker_advertise")
+_PORT_MAX = 65_535
+_NO_PATH = Path()
+
+
+class ConfigError(Exception):
+    """One line for the person who started the node. `setting` is the field's name."""
+
+    def __init__(self, setting: str, problem: str, source: str = "") -> None:
+        where = f" ({source})" if source else ""
+        super().__init__(f"{setting}: {problem}{where}")
+        self.setting = setting
+
+
+def _setting(default: Any, parse: Callable[[object], Any], meaning: str, *, shown: str = "") -> Any:
+    """One row of the table. `shown`: the default as the table words it, if not by its value."""
+    metadata = {"parse": parse, "meaning": meaning, "shown": shown}
+    if default == {}:
+        return field(default_factory=dict, metadata=metadata)
+    return field(default=default, metadata=metadata)
+
+
+def _text(default: str, meaning: str, *, shown: str = "") -> Any:
+    return _setting(default, parse_text, meaning, shown=shown)
+
+
+def _endpoint(default: str, meaning: str, *, shown: str = "") -> Any:
+    return _setting(default, parse_endpoint, meaning, shown=shown)
+
+
+def _bytes(default: int, meaning: str, *, least: int = 0) -> Any:
+    return _setting(default, parse_bytes(least), meaning)
+
+
+def _number(default: int, meaning: str, *, least: int = 1) -> Any:
+    return _setting(default, parse_number(least), meaning)
+
+
+def _duration(default_ms: int, meaning: str, *, least: int = 1) -> Any:
+    return _setting(default_ms, parse_duration_ms(least), meaning)
+
+
+def _file(meaning: str, *, shown: str = "none") -> Any:
+    return _setting(None, parse_path, meaning, shown=shown)
+
+
+def _parse_keyword(value: object) -> str:
+    return parse_text(value).strip().lower()
+
+
+def _parse_log_level(value: object) -> str:
+    level = _parse_keyword(value)
+    return "warning" if level == "warn" else level
+
+
+def _parse_switch(value: object) -> bool:
+    word = str(value).strip().lower()  # TOML reads `true` as a boolean.
+    if word not in ("true", "false", "1", "0"):
+        raise ValueRefused(f"{value!r} is neither true nor false")
+    return word in ("true", "1")
+
+
+def _parse_workers(value: object) -> int:
+    word = str(value).strip().lower()
+    if word == "auto":
+        return min(usable_cpus(), WORKERS_MAX)
+    if not re.fullmatch(r"[0-9]{1,2}", word) or not 1 <= int(word) <= WORKERS_MAX:
+        raise ValueRefused(f"{value!r} is neither auto nor a number from 1 to {WORKERS_MAX}")
+    return int(word)
+
+
+def _parse_account(value: object) -> str:
+    account = str(value).strip()  # TOML reads an unquoted id as a number.
+    if not re.fullmatch(r"[0-9]{12}", account):
+        raise ValueRefused(f"{value!r} is not an account id of 12 digits")
+    return account
+
+
+def _parse_region(value: object) -> str:
+    region = _parse_keyword(value)
+    if not re.fullmatch(r"[a-z0-9-]{1,63}", region):
+        raise ValueRefused(f"{value!r} is not a region such as us-east-1")
+    return region
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeConfig:
+    """Checked and complete: raises ConfigError when its values contradict each other. Endpoints
+    are `host:port`. `peers` holds this node too."""
+
+    # --- who it is
+    node_id: int = _setting(
+        0,
+        parse_number(1),
+        "Unique node id, from 1 to 2147483647.",
+        shown="required",
+    )
+    data_dir: Path = _setting(  # noqa: RUF009
+        _NO_PATH, parse_path, "Directory for the node's data.", shown="required"
+    )
+    zone: str = _text(
+        "", "Failure domain, such as a rack. Replicas are spread across zones.", shown="none"
+    )
+    workers: int = _setting(
+        1,
+        _parse_workers,
+        "Number of worker processes, from 1 to 32, or `auto` for one per available CPU. Memory and"
+        " connection limits apply to each worker.",
+    )
+    # This is no setting. In the result of `for_worker`, `node_id` is the worker's member id.
+    worker: int = 0
+
+    # --- network
+    listen: str = _endpoint("127.0.0.1:9400", "Listen address for client connections.")
+    advertise: str = _endpoint(
+        "", "Address that clients use to reach this node.", shown="`listen`, if it names a host"
+    )
+    worker_listen: str = _endpoint(
+        "",
+        "First of a range of additional client ports, one per worker. Client libraries then send"
+        " directly to the worker that leads a partition.",
+        shown="disabled",
+    )
+    worker_advertise: str = _endpoint(
+        "",
+        "Address that clients use to reach the first port of `worker_listen`.",
+        shown="`worker_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    peer_listen: str = _endpoint(
+        "127.0.0.1:9500", "Listen address for connections from other nodes."
+    )
+    peer_advertise: str = _endpoint(
+        "",
+        "Address that other nodes use to reach this node.",
+        shown="its entry in `peers`, else `peer_listen`, if it names a host",
+    )
+    peers: Mapping[int, str] = _setting(
+        {},
+        parse_peers,
+        "Peer addresses of the initial members, including this node: `1=a:9500,2=b:9500,3=c:9500`.",
+        shown="this node alone",
+    )
+    metrics_listen: str = _endpoint(
+        "", "Listen address for `/metrics`, `/healthz` and `/readyz`.", shown="disabled"
+    )
+
+    # --- HTTP API and console
+    http_listen: str = _endpoint(
+        "", "Listen address for the HTTP API and the console.", shown="disabled"
+    )
+    http_allowed_hosts: tuple[str, ...] = _setting(
+        (),
+        parse_host_patterns,
+        "Host names under which the HTTP port may be reached, besides IP addresses, `localhost` and"
+        " the hosts in `advertise` and `http_listen`: `mq.example.com,*.example.net`. `*` allows"
+        " all names and needs `auth_mode=required`.",
+        shown="none",
+    )
+    http_connections_max: int = _number(
+        1_024, "Maximum HTTP connections. At the limit, a new one replaces the longest idle one."
+    )
+    http_idle_ms: int = _duration(
+        75_000,
+        "Time after which an HTTP connection is closed if it is unused, or if its client has not"
+        " finished sending a request or reading a response.",
+        least=100,
+    )
+    http_session_ms: int = _duration(
+        43_200_000, "Time after which a login to the console ends.", least=1_000
+    )
+
+    # --- Amazon SQS API
+    sqs_listen: str = _endpoint("", "Listen address for the Amazon SQS API.", shown="disabled")
+    sqs_advertise: str = _endpoint(
+        "",
+        "Address that SQS clients use to reach this node, as shown in node listings.",
+        shown="`sqs_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    sqs_account: str = _setting(
+        "123456789012",
+        _parse_account,
+        "AWS account id in queue URLs and ARNs: 12 digits. Must be equal on all nodes.",
+    )
+    sqs_region: str = _setting(
+        "us-east-1",
+        _parse_region,
+        "AWS region in queue ARNs. Clients may sign for any region. Must be equal on all nodes.",
+    )
+    sqs_connections_max: int = _number(
+        4_096, "Maximum SQS connections. At the limit, a new one replaces the longest idle one."
+    )
+    sqs_idle_ms: int = _duration(
+        75_000,
+        "Time after which an SQS connection is closed if it is unused, or if its client has not"
+        " finished sending a request or reading a response.",
+        least=100,
+    )
+
+    # --- Kafka protocol
+    kafka_listen: str = _endpoint(
+        "", "Listen address for Kafka clients. Set it on all nodes.", shown="disabled"
+    )
+    kafka_advertise: str = _endpoint(
+        "",
+        "Address that Kafka clients are told to use for this node. They must be able to reach it.",
+        shown="`kafka_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    kafka_connections_max: int = _number(
+        4_096, "Maximum Kafka connections. At the limit, a new one replaces the longest idle one."
+    )
+    kafka_idle_ms: int = _duration(
+        600_000,
+        "Time after which a Kafka connection is closed if it has no request in progress.",
+        least=100,
+    )
+    kafka_auto_create_topics: bool = _setting(
+        True,
+        _parse_switch,
+        "Create a missing topic when a Kafka client that has the right to create it asks for it.",
+    )
+    kafka_default_partitions: int = _number(
+        1, "Partitions of a topic that a Kafka client creates without giving their number."
+    )
+
+    # --- AMQP 0-9-1
+    amqp_listen: str = _endpoint("", "Listen address for AMQP 0-9-1 clients.", shown="disabled")
+    amqp_advertise: str = _endpoint(
+        "",
+        "Address that AMQP clients use to reach this node, as shown in node listings.",
+        shown="`amqp_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    amqp_connections_max: int = _number(
+        4_096,
+        "Maximum AMQP connections. At the limit, a new one replaces the oldest that has not logged"
+        " in, or is refused.",
+    )
+    amqp_virtual_hosts: tuple[str, ...] = _setting(
+        (),
+        parse_names,
+        "Virtual hosts that AMQP clients may open, such as `/,shop`. Others are refused.",
+        shown="any",
+    )
+
+    # --- Redis Streams
+    redis_listen: str = _endpoint("", "Listen address for Redis Streams clients.", shown="disabled")
+    redis_advertise: str = _endpoint(
+        "",
+        "Address that Redis clients use to reach this node, as shown in node listings.",
+        shown="`redis_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    redis_connections_max: int = _number(
+        4_096,
+        "Maximum Redis connections. At the limit, a new one replaces the oldest that has not logged"
+        " in, or is refused.",
+    )
+    redis_databases: tuple[str, ...] = _setting(
+        (),
+        parse_names,
+        "Namespaces of the Redis databases from 0 on, such as `default,shop`. Any later database N"
+        " is the namespace `dbN`. Set it alike on all nodes.",
+        shown="`default`",
+    )
+
+    # --- ActiveMQ clients
+    openwire_listen: str = _endpoint(
+        "", "Listen address for OpenWire, the protocol of ActiveMQ's JMS client.", shown="disabled"
+    )
+    openwire_advertise: str = _endpoint(
+        "",
+        "Address that OpenWire clients use to reach this node, as shown in node listings.",
+        shown="`openwire_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    openwire_connections_max: int = _number(
+        4_096,
+        "Maximum OpenWire connections. At the limit, a new one replaces the oldest that has not"
+        " logged in, or is refused.",
+    )
+    stomp_listen: str = _endpoint("", "Listen address for STOMP over TCP.", shown="disabled")
+    stomp_advertise: str = _endpoint(
+        "",
+        "Address that STOMP clients use to reach this node, as shown in node listings.",
+        shown="`stomp_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    stomp_connections_max: int = _number(
+        4_096,
+        "Maximum STOMP connections. At the limit, a new one replaces the oldest that has not"
+        " logged in, or is refused.",
+    )
+    stomp_websocket_listen: str = _endpoint(
+        "", "Listen address for STOMP over WebSocket.", shown="disabled"
+    )
+    stomp_websocket_advertise: str = _endpoint(
+        "",
+        "Address that WebSocket clients use to reach this node, as shown in node listings.",
+        shown="`stomp_websocket_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    stomp_websocket_connections_max: int = _number(
+        4_096,
+        "Maximum WebSocket connections. At the limit, a new one replaces the oldest that has not"
+        " logged in, or is refused.",
+    )
+    stomp_websocket_origins: tuple[str, ...] = _setting(
+        (),
+        parse_origin_patterns,
+        "Origins of the web pages that may connect to `stomp_websocket_listen`, such as"
+        " `https://app.example.com,https://*.example.net`. `*` allows all pages and needs"
+        " `auth_mode=required`. Programs other than browsers need no entry.",
+        shown="none",
+    )
+
+    # --- proxies
+    proxy_protocol_networks: tuple[str, ...] = _setting(
+        (),
+        parse_networks,
+        "Networks whose connections must begin with a PROXY protocol header, version 1 or 2, such"
+        " as `10.0.1.0/24,10.0.2.7`. Other clients connect directly.",
+        shown="none",
+    )
+    proxy_protocol_listeners: tuple[str, ...] = _setting(
+        CLIENT_LISTENERS,
+        parse_names,
+        "Ports to which `proxy_protocol_networks` applies: `grpc`, `http`, `sqs`, `kafka`, `amqp`,"
+        " `redis`, `openwire`, `stomp`, `stomp_websocket`.",
+        shown="all",
+    )
+    proxy_protocol_optional: bool = _setting(
+        False,
+        _parse_switch,
+        "Also accept connections without a header from `proxy_protocol_networks`.",
+    )
+    trusted_proxies: tuple[str, ...] = _setting(
+        (),
+        parse_networks,
+        "Networks of HTTP proxies whose `trusted_proxy_header` names the client of an HTTP, SQS or"
+        " gRPC request.",
+        shown="none",
+    )
+    trusted_proxy_header: str = _setting(
+        "x-forwarded-for",
+        _parse_keyword,
+        "Header that `trusted_proxies` append to: `x-forwarded-for` or `forwarded`.",
+    )
+
+    # --- TLS
+    tls_cert_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with this node's certificate, followed by any intermediate CAs. Enables TLS on"
+        " all ports.",
+        shown="disabled",
+    )
+    tls_key_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the certificate's unencrypted private key."
+    )
+    tls_ca_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the CAs that sign node and client certificates."
+    )
+    tls_mode: str = _setting(
+        "",
+        _parse_keyword,
+        "`required` accepts only TLS. `preferred` also accepts plaintext. `allowed` accepts both,"
+        " and connects to other nodes in plaintext.",
+        shown="`required`, if `tls_cert_file` is set",
+    )
+
+    # --- authentication
+    auth_mode: str = _setting(
+        "disabled",
+        _parse_keyword,
+        "`required` rejects callers without credentials. `permissive` verifies credentials and"
+        " applies ACLs, but gives callers without credentials full access. `disabled` ignores"
+        " credentials.",
+    )
+    auth_root_token_file: Path | None = _file(  # noqa: RUF009
+        "File with a token of at least 32 characters that authenticates as `root`, which has all"
+        " rights. Changes apply without a restart."
+    )
+    audit_file: Path | None = _file(  # noqa: RUF009
+        "File to which the audit log is appended.", shown="the node's log"
+    )
+    oidc_issuer: str = _text("", "Required `iss` claim of OIDC tokens.", shown="disabled")
+    oidc_audience: str = _text("", "Required `aud` claim of OIDC tokens.", shown="none")
+    oidc_jwks_url: str = _text(
+        "",
+        "URL of the issuer's signing keys: `https://`, `file://`, or `http://` on loopback.",
+        shown="found by OIDC discovery",
+    )
+    oidc_ca_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the CAs that sign the issuer's certificate.", shown="the system's CAs"
+    )
+    oidc_credentials_file: Path | None = _file(  # noqa: RUF009
+        "File with a bearer token or `user:password` for fetching the issuer's keys. Changes apply"
+        " without a restart."
+    )
+    oidc_subject_claim: str = _text("sub", "Claim that names the principal `oidc:<value>`.")
+    oidc_groups_claim: str = _text("groups", "Claim that lists the groups `group:<value>`.")
+
+    # --- logs
+    log_format: str = _setting("json", _parse_keyword, "Log format: `json` or `console`.")
+    log_level: str = _setting(
+        "info", _parse_log_level, "Minimum log level: `debug`, `info`, `warning` or `error`."
+    )
+
+    # --- time
+    tick_ms: int = _duration(50, "Raft tick interval, the unit of the `*_ticks` settings.", least=5)
+    election_ticks: int = _number(
+        10,
+        "Election timeout. The actual timeout is random, between this value and twice this value.",
+        least=4,
+    )
+    heartbeat_ticks: int = _number(2, "Interval between leader heartbeats.")
+    quiesce_ticks: int = _number(
+        4, "Idle time after which a partition suspends its Raft timers. 0 disables this.", least=0
+    )
+    dead_after_ms: int = _duration(
+        30_000,
+        "Time without contact after which a node can be removed, or replaced by an empty node"
+        " with the same id. Must be equal on all nodes.",
+        least=1_000,
+    )
+    founding_wait_ms: int = _duration(
+        600,
+        "Time that an empty node with no other `peers` waits for members of its former cluster"
+        " before it founds a new one.",
+        least=0,
+    )
+    clock_skew_ms_max: int = _duration(
+        500,
+        "Maximum deviation from the cluster's median time at which a leader still uses its own"
+        " clock.",
+    )
+    clock_jump_grace_ms: int = _duration(
+        600_000,
+        "How long retention and expiry ignore the time skipped by a forward jump of the clocks, or"
+        " by a downtime longer than this.",
+        least=0,
+    )
+    grace_ms: int = _duration(
+        10_000,
+        "Time allowed at shutdown to transfer leadership and finish requests.",
+    )
+    ready_delay_ms: int = _duration(
+        0,
+        "Time for which a node that has recovered and joined its cluster still reports that it is"
+        " not ready, so that its replicas can catch up. It serves requests meanwhile.",
+        least=0,
+    )
+    shutdown_delay_ms: int = _duration(
+        0,
+        "Time for which a node that is told to stop reports that it is not ready but still serves,"
+        " so that load balancers can withdraw it. `grace_ms` begins afterwards.",
+        least=0,
+    )
+    retention_interval_ms: int = _duration(5_000, "Interval between retention checks.", least=10)
+    flush_slow_ms: int = _duration(
+        1_500, "Disk flush time above which the node transfers leadership to other nodes."
+    )
+
+    # --- disk
+    disk_free_bytes_min: int = _bytes(
+        512 << 20,
+        "Free disk space below which the node rejects records and transfers leadership. Below"
+        " half of this value, it also stops replicating as a follower.",
+    )
+    disk_ballast_bytes: int = _bytes(
+        16 << 20, "Disk space reserved so that the node can start on a full disk."
+    )
+    checkpoint_entries_max: int = _number(
+        10_000, "Maximum log entries applied between checkpoints of a partition."
+    )
+    checkpoint_bytes_max: int = _bytes(
+        64 << 20, "Maximum bytes applied between checkpoints of a partition.", least=1
+    )
+    replay_entries_max: int = _number(
+        25_000,
+        "Limit on log entries to replay after a restart, across all partitions. Above it, the"
+        " partitions with the most entries are checkpointed. Every 10 KiB counts as an additional"
+        " entry.",
+    )
+    tail_bytes_max: int = _bytes(
+        32 << 20,
+        "Size of the recent log that each partition keeps after trimming, for lagging replicas.",
+    )
+    tail_budget_bytes: int = _bytes(
+        32 << 20,
+        "Total memory for caching recent log entries for replicas and readers.",
+        least=1 << 20,
+    )
+    write_buffer_bytes: int = _bytes(16 << 20, "Size of the RocksDB write buffer.", least=1 << 20)
+    block_cache_bytes: int = _bytes(32 << 20, "Size of the RocksDB block cache.", least=1 << 20)
+
+    # --- limits. Those of topics and of the catalog are topic settings or constants instead,
+    # because all nodes must apply the same values.
+    inflight_bytes_max: int = _bytes(
+        128 << 20,
+        "Maximum unacknowledged produce bytes per node. At the limit, streams are paused and unary"
+        " calls fail with THROTTLED.",
+        least=32 << 20,
+    )
+    connection_inflight_bytes_max: int = _bytes(
+        32 << 20,
+        "Maximum unacknowledged produce bytes per stream. At the limit, the stream is paused.",
+        least=16 << 20,
+    )
+    connection_inflight_requests_max: int = _number(
+        1_024,
+        "Maximum unacknowledged produce requests per stream. At the limit, the stream is paused.",
+    )
+    uncommitted_bytes_max: int = _bytes(
+        32 << 20,
+        "Maximum uncommitted bytes per partition. At the limit, streams are paused and unary calls"
+        " fail with THROTTLED.",
+        least=16 << 20,
+    )
+    connections_max: int = _number(
+        0,
+        "Maximum client connections. Excess connections are closed. 0 derives the limit from the"
+        " open file limit.",
+        least=0,
+    )
+    calls_max: int = _number(
+        10_000, "Maximum concurrent calls and streams. Excess calls fail with THROTTLED."
+    )
+    read_streams_max: int = _number(
+        2_000, "Maximum concurrent Read streams. Excess streams fail with THROTTLED."
+    )
+    read_inflight_bytes_max: int = _bytes(
+        64 << 20,
+        "Maximum bytes in flight to readers. Further reads wait.",
+        least=1 << 20,
+    )
+    catch_ups_max: int = _number(
+        2, "Maximum concurrent checkpoint transfers to and from this node. Further transfers wait."
+    )
+
+    def __post_init__(self) -> None:
+        set_field = object.__setattr__  # the idiom for derived fields of a frozen class
+        if not self.peer_advertise:
+            set_field(self, "peer_advertise", self.peers.get(self.node_id, self.peer_listen))
+        if not self.peers:
+            set_field(self, "peers", {self.node_id: self.peer_advertise})
+        if not self.advertise:
+            set_field(self, "advertise", self.listen)
+        if self.tls_cert_file and not self.tls_mode:
+            set_field(self, "tls_mode", "required")
+        for name in (*PROTOCOLS, "worker"):
+            host, _, port = getattr(self, f"{name}_listen").rpartition(":")
+            if port and not getattr(self, f"{name}_advertise"):
+                host = self.advertise.rpartition(":")[0] if host in WILDCARD_HOSTS else host
+                set_field(self, f"{name}_advertise", f"{host}:{port}")
+        check(self)
+
+    @property
+    def machine_id(self) -> int:
+        """Returns the node id that users and certificates know, which all workers share."""
+        return self.node_id - self.worker * WORKER_ID_STEP
+
+    def for_worker(self, worker: int) -> NodeConfig:
+        """Returns the configuration of one of this node's workers. Raises ConfigError."""
+        if not worker:
+            return self
+        member_id = self.node_id + worker * WORKER_ID_STEP
+        endpoint = worker_endpoint(self.peer_advertise, worker)
+        ports: dict[str, Any] = {name: _port_after(self, name, worker) for name in _PORT_RANGES}
+        return replace(
+            self,
+            worker=worker,
+            node_id=member_id,
+            data_dir=self.data_dir / WORKERS_DIRECTORY / str(worker),
+            peer_advertise=endpoint,
+            peers={self.node_id: self.peer_advertise, member_id: endpoint},
+            **ports,
+        )
+
+    @property
+    def protocol_endpoints(self) -> dict[str, str]:
+        """Returns the advertised address of each enabled protocol, by name."""
+        enabled = (name for name in PROTOCOLS if getattr(self, f"{name}_listen"))
+        return {name: getattr(self, f"{name}_advertise") for name in enabled}
+
+
+SETTINGS: tuple[Field[Any], ...] = tuple(one for one in fields(NodeConfig) if one.metadata)
+
+
+def _port_after(config: NodeConfig, name: str, worker: int) -> str:
+    """Returns a worker's own address in the range of ports that starts at the setting `name`."""
+    endpoint: str = getattr(config, name)
+    if not endpoint:
+        return ""
+    if (port := port_of(endpoint) + worker) > _PORT_MAX:
+        raise ConfigError(name, f"worker {worker} would need port {port}")
+    return f"{endpoint.rpartition(':')[0]}:{port}"
+
+
+def default_of(name: str) -> Any:
+    """For the part of a node that the setting is for: it need not be told when it runs alone."""
+    return next(setting.default for setting in SETTINGS if setting.name == name)
+
+
+def load(
+    flags: Mapping[str, object] | None = None,
+    environment: Mapping[str, str] = os.environ,
+    file: Path | None = None,
+) -> NodeConfig:
+    """`flags`: by field name, None = not given. Raises ConfigError."""
+    values: dict[str, Any] = {}
+    for source, given in (
+        (str(file), _read_file(file) if file else {}),
+        ("environment", _from_environment(environment)),
+        ("flag", {name: value for name, value in (flags or {}).items() if value is not None}),
+    ):
+        for setting in SETTINGS:
+            if setting.name in given:
+                values[setting.name] = _parse(setting, given[setting.name], source)
+    return NodeConfig(**values)
+
+
+def flag_of(name: str) -> str:
+    return "--" + name.replace("_", "-")
+
+
+def variable_of(name: str) -> str:
+    return ENVIRONMENT_PREFIX + name.upper()
+
+
+def shown_default(setting: Field[Any]) -> str:
+    """As the table words it."""
+    return setting.metadata["shown"] or show(setting.default, setting.name)
+
+
+def _parse(setting: Field[Any], value: object, source: str) -> Any:
+    where = {"flag": flag_of(setting.name), "environment": variable_of(setting.name)}
+    try:
+        return setting.metadata["parse"](value)
+    except ValueRefused as error:
+        raise ConfigError(setting.name, str(error), where.get(source, source)) from error
+
+
+def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
+    """A variable that is set to nothing counts as not set."""
+    named = {setting.name: environment.get(variable_of(setting.name)) for setting in SETTINGS}
+    return {name: value for name, value in named.items() if value}
+
+
+def _decode(data: bytes) -> str:
+    """Decodes UTF-8, or UTF-16 with a byte order mark, and normalizes line endings."""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if not is_utf16 and (nul := data.find(0)) >= 0:  # probably UTF-16 without a mark
+        raise UnicodeDecodeError("utf-8", data, nul, nul + 1, "NUL byte")
+    text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _read_file(path: Path) -> Mapping[str, object]:
+    try:
+        content = tomllib.loads(_decode(path.read_bytes()))
+    except OSError as error:
+        raise ConfigError("config", f"cannot read {path}: {error.strerror}") from error
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        problem = f"line {line} is not valid {error.encoding.upper()}; save the file as UTF-8"
+        raise ConfigError("config", f"{path} is not TOML: {problem}") from error
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError("config", f"{path} is not TOML: {error}") from error
+    content = _flatten(content, path)
+    known = [setting.name for setting in SETTINGS]
+    unknown = [key for key in content if key not in known]
+    if unknown:
+        raise ConfigError(unknown[0], "there is no such setting", str(path))
+    return content
+
+
+def _flatten(content: Mapping[str, object], path: Path) -> dict[str, object]:
+    """Replaces each of FILE_TABLES by the settings that it contains."""
+    settings = {key: value for key, value in content.items() if key not in FILE_TABLES}
+    for name in FILE_TABLES:
+        entries = content.get(name, {})
+        if not isinstance(entries, dict):
+            raise ConfigError(name, f"must be a table, written [{name}]", str(path))
+        for key, value in entries.items():
+            if any(setting.name == key for setting in SETTINGS):
+                problem = f"must be written above the first table, not in [{name}]"
+                raise ConfigError(key, problem, str(path))
+            if f"{name}_{key}" in settings:
+                raise ConfigError(f"{name}_{key}", f"is also set in [{name}]", str(path))
+            settings[f"{name}_{key}"] = value
+    return settings
+
+
+def check(config: NodeConfig) -> None:
+    """Raises ConfigError for values that are fine alone and not together."""
+    if not config.node_id:
+        raise _missing("node_id")
+    if config.node_id > NODE_ID_MAX:
+        raise ConfigError("node_id", f"{config.node_id} is above {NODE_ID_MAX}")
+    if config.data_dir == _NO_PATH:
+        raise _missing("data_dir")
+    with contextlib.suppress(OSError):  # what may not be looked at is told when it is opened
+        if config.data_dir.exists() and not config.data_dir.is_dir():
+            raise ConfigError("data_dir", f"{config.data_dir} is not a folder")
+    _check_choice("log_format", config.log_format, LOG_FORMATS)
+    _check_choice("log_level", config.log_level, LOG_LEVELS)
+    _check_choice("trusted_proxy_header", config.trusted_proxy_header, PROXY_HEADERS)
+    for listener in config.proxy_protocol_listeners:
+        _check_choice("proxy_protocol_listeners", listener, CLIENT_LISTENERS)
+    for namespace in config.redis_databases:
+        if not re.fullmatch(r"[A-Za-z0-9._-]{1,200}", namespace):
+            raise ConfigError("redis_databases", f"{namespace!r} is not a namespace")
+    _check_network(config)
+    _check_peers(config)
+    _check_sizes(config)
+    _check_tls(config)
+    _check_auth(config)
+    _check_workers(config)
+
+
+def _missing(name: str) -> ConfigError:
+    return ConfigError(name, f"is not set: give {flag_of(name)}, {variable_of(name)} or a file")
+
+
+def _check_choice(name: str, value: str, choices: tuple[str, ...]) -> None:
+    if value not in choices:
+        raise ConfigError(name, f"{value!r} is none of {', '.join(choices)}")
+
+
+def _check_network(config: NodeConfig) -> None:
+    for name in ("listen", "peer_listen"):
+        if not getattr(config, name):
+            raise ConfigError(name, "is empty")
+    listening: dict[tuple[str, int], str] = {}
+    protocols = (f"{name}_listen" for name in (*PROTOCOLS, "worker"))
+    for name in ("listen", "peer_listen", "metrics_listen", "http_listen", *protocols):
+        endpoint = getattr(config, name)
+        if not endpoint:
+            continue
+        host, port = endpoint.rsplit(":", 1)[0], port_of(endpoint)
+        for (other_host, other_port), other in listening.items():
+            overlap = host == other_host or host in WILDCARD_HOSTS or other_host in WILDCARD_HOSTS
+            if port == other_port and overlap:
+                raise ConfigError(name, f"{endpoint} is the same port as {other}")
+        listening[host, port] = name
+    for name in (
+        "advertise",
+        "peer_advertise",
+        *(f"{p}_advertise" for p in config.protocol_endpoints),
+        *(("worker_advertise",) if config.worker_listen else ()),
+    ):
+        host = getattr(config, name).rsplit(":", 1)[0]
+        if host in WILDCARD_HOSTS:
+            raise ConfigError(
+                name, f"{getattr(config, name)} is no address that others can reach: set {name}"
+            )
+
+
+def _check_peers(config: NodeConfig) -> None:
+    if config.node_id not in config.peers:
+        raise ConfigError("peers", f"this node, {config.node_id}, is not among them")
+    own = config.peers[config.node_id]
+    if own != config.peer_advertise:
+        raise ConfigError(
+            "peer_advertise", f"{config.peer_advertise} is not {own}, its entry in peers"
+        )
+    seen: dict[str, int] = {}
+    for node_id, endpoint in config.peers.items():
+        if endpoint in seen:
+            raise ConfigError("peers", f"nodes {seen[endpoint]} and {node_id} are both {endpoint}")
+        if endpoint.rsplit(":", 1)[0] in WILDCARD_HOSTS:
+            raise ConfigError("peers", f"{endpoint} of node {node_id} is no address to reach")
+        seen[endpoint] = node_id
+    if config.advertise == config.peer_advertise:
+        raise ConfigError("advertise", f"{config.advertise} is the same as peer_advertise")
+
+
+def _check_workers(config: NodeConfig) -> None:
+    if config.worker:
+        return
+    if config.workers > 1 and config.node_id >= WORKER_ID_STEP:
+        raise ConfigError("workers", f"more than one needs a node_id below {WORKER_ID_STEP}")
+    for worker in range(1, config.workers):
+        try:
+            config.for_worker(worker)
+        except ConfigError as error:
+            problem = f"worker {worker} adds {worker} to kafka_listen and worker_listen: {error}"
+            raise ConfigError("workers", problem) from None
+    if config.kafka_listen and config.worker_listen:
+        distance = abs(port_of(config.kafka_listen) - port_of(config.worker_listen))
+        if distance < config.workers:
+            raise ConfigError("worker_listen", "its ports overlap those of kafka_listen")
+
+
+def _check_sizes(config: NodeConfig) -> None:
+    low, high = config.connection_inflight_bytes_max, config.inflight_bytes_max
+    if low > high:
+        raise ConfigError(
+            "connection_inflight_bytes_max", f"{low} is above inflight_bytes_max, {high}"
+        )
+    if config.heartbeat_ticks * 2 > config.election_ticks:
+        raise ConfigError(
+            "heartbeat_ticks",
+            f"{config.heartbeat_ticks} is more than half of election_ticks,"
+            f" {config.election_ticks}: one late heartbeat would end a leadership",
+        )
+
+
+def _check_tls(config: NodeConfig) -> None:
+    files = ("tls_cert_file", "tls_key_file", "tls_ca_file")
+    given = [name for name in (*files, "tls_mode") if getattr(config, name)]
+    if config.tls_mode:
+        _check_choice("tls_mode", config.tls_mode, TLS_MODES)
+    for name in files:
+        if given and name not in given:
+            raise ConfigError(name, f"is required with {given[0]}")
+
+
+def _check_auth(config: NodeConfig) -> None:
+    _check_choice("auth_mode", config.auth_mode, AUTH_MODES)
+    for name in ("http_allowed_hosts", "stomp_websocket_origins"):
+        if "*" in getattr(config, name) and config.auth_mode != "required":
+            problem = "* needs auth_mode=required; otherwise any web page could use this node"
+            raise ConfigError(name, problem)
+    required = ("oidc_issuer", "oidc_audience")
+    oidc = (*required, "oidc_jwks_url", "oidc_ca_file", "oidc_credentials_file")
+    given = [name for name in oidc if getattr(config, name)]
+    if not given:
+        return
+    for name in required:
+        if name not in given:
+            raise ConfigError(name, f"is required with {given[0]}")
+    if not config.oidc_jwks_url:
+        if not is_protected_url(f"{config.oidc_issuer}/"):
+            raise ConfigError("oidc_jwks_url", "is required unless oidc_issuer is an https:// URL")
+    elif not (config.oidc_jwks_url.startswith("file://") or is_protected_url(config.oidc_jwks_url)):
+        raise ConfigError("oidc_jwks_url", "must be https://, file://, or http:// on loopback")
+
+
+def is_protected_url(url: str) -> bool:
+    """Returns whether nobody on the network can change what is fetched from the URL."""
+    return bool(re.match(r"https://|http://(localhost|127\.[\d.]+|\[::1\])(:\d+)?/", url))
+
+
+def table() -> str:
+    """The configuration table of docs/reference/configuration.md, Markdown."""
+    lines = ["| setting | default | meaning |", "|---|---|---|"]
+    for setting in SETTINGS:
+        default = setting.metadata["shown"] or f"`{shown_default(setting)}`"
+        lines.append(f"| `{setting.name}` | {default} | {setting.metadata['meaning']} |")
+    return "\n".join(lines) + "\n"

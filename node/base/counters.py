@@ -1,0 +1,309 @@
+"""What a node counts while it works: plain numbers, cheap enough for every request.
+
+Services increment them, and node/server/observability/exposition.py reads them for each scrape.
+An increment is one
+attribute store, an observation one bisection over a dozen bounds, both far below a microsecond.
+Only the event loop writes, except a flush histogram, which the storage writer alone writes: readers
+may see a count without its sum, which is no matter for a graph.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+logger = logging.getLogger(__name__)
+
+REFUSING_QUEUES_MAX = 200
+# Seconds.
+PRODUCE_BOUNDS = (
+    *(0.0005, 0.001, 0.002, 0.003, 0.005, 0.008, 0.012, 0.02, 0.035, 0.06),
+    *(0.1, 0.2, 0.5, 1, 2.5, 10),
+)
+# A backlog may be days old.
+DELIVERY_BOUNDS = (
+    *(0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1, 2.5, 10),
+    *(60, 600, 3_600, 86_400),
+)
+LOOP_GAP_BOUNDS = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2.5, 10)
+FLUSH_BOUNDS = (
+    *(0.0001, 0.0002, 0.0004, 0.0007, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06),
+    *(0.125, 0.25, 0.5, 1, 2.5),
+)
+_ABORT_REASONS = (
+    "REQUESTED",
+    "TRANSACTION_TIMED_OUT",
+    "PRODUCER_FENCED",
+    "LEASE_LOST",
+    "NO_LEADER",
+)
+_LOOP_LOOK_S = 0.01
+_TOLD_GAP_S = 1.0  # in less than that, others lead what was led here
+
+
+class Histogram:
+    """Counts by upper bound; `counts` has one more for what is above the last one."""
+
+    __slots__ = ("bounds", "counts", "max", "sum")
+
+    def __init__(self, bounds: Sequence[float]) -> None:
+        self.bounds = tuple(bounds)
+        self.counts = [0] * (len(self.bounds) + 1)
+        self.sum = 0.0
+        self.max = 0.0
+
+    def observe(self, value: float) -> None:
+        self.counts[bisect_left(self.bounds, value)] += 1
+        self.sum += value
+        if value > self.max:
+            self.max = value
+
+
+@dataclass(slots=True)
+class ProtocolCounters:
+    """Counts the activity of one protocol listener.
+
+    Operations and error codes become metric labels, so they must never be text from a client.
+    """
+
+    connections: int = 0
+    requests: dict[str, int] = field(default_factory=dict)  # by operation
+    errors: dict[str, int] = field(default_factory=dict)  # by the protocol's error code
+
+    def count(self, operation: str, error_code: str = "") -> None:
+        self.requests[operation] = self.requests.get(operation, 0) + 1
+        if error_code:
+            self.errors[error_code] = self.errors.get(error_code, 0) + 1
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleGauges:
+    """Describes the cluster's unfinished schedules. Only the controller's leader reports them."""
+
+    count: int = 0
+    blocked: int = 0
+    overdue_ms: int = 0
+
+
+def _counter(meaning: str) -> Any:
+    return field(default=0, metadata={"meaning": meaning})
+
+
+@dataclass(slots=True)
+class NodeCounters:
+    """One for each node. A number with a meaning rises for ever and is the counter
+    `quorumq_<its name>_total`, explained by these words."""
+
+    produce_requests: int = _counter(
+        "Batches that partition leaders on this node acknowledged, repeated ones included."
+    )
+    produce_records: int = _counter("Records that partition leaders on this node stored.")
+    produce_bytes: int = _counter("Bytes of batches that partition leaders on this node stored.")
+    producer_duplicates: int = _counter(
+        "Batches that a producer repeated and that partition leaders on this node had stored."
+    )
+    dedup_id_hits: int = _counter(
+        "Records whose dedup_id partition leaders on this node had stored before."
+    )
+    producers_opened: int = _counter("Producers that were opened through this node.")
+    transactions_begun: int = _counter("Transactions that coordinators on this node began.")
+    transactions_committed: int = _counter("Transactions that coordinators on this node committed.")
+    schedule_occurrences: int = _counter("Occurrences of schedules that this node published.")
+    schedule_skipped_occurrences: int = _counter(
+        "Occurrences of schedules that this node skipped because they were too late."
+    )
+    schedules: ScheduleGauges = ScheduleGauges()
+    read_records: int = _counter("Records that this node sent to readers.")
+    read_bytes: int = _counter("Bytes that this node sent to readers.")
+    # See node.partition.queues.rows.QueueCounts.
+    delivered_records: int = _counter(
+        "Records that partition leaders on this node leased to consumers, repeated ones included."
+    )
+    redelivered_records: int = _counter(
+        "Records that partition leaders on this node leased again after an earlier lease."
+    )
+    acknowledged_records: int = _counter("Records that consumers acknowledged to leaders here.")
+    released_records: int = _counter(
+        "Records that consumers gave back to leaders on this node without an attempt."
+    )
+    failed_records: int = _counter(
+        "Records that were to be tried again, whose lease expired or whose consumer was lost."
+    )
+    dead_letters: int = _counter("Records that subscriptions gave up, where their leader is here.")
+    plain_dead_letters: int = _counter(
+        "Dead letters that queues led here stored in a topic or discarded, without an exchange."
+    )
+    routed_dead_letters: int = _counter(
+        "Dead letters that this node routed, except those that expired or went to a delay queue."
+    )
+    lost_dead_letters: int = _counter(
+        "Dead letters for an exchange that this node dropped, for lack of a route or of room."
+    )
+    retention_dropped_records: int = _counter(
+        "Unsettled records that retention removed from queues led by this node."
+    )
+    ttl_dropped_records: int = _counter(
+        "Records whose TTL passed in queues led by this node, including dead letters."
+    )
+    ttl_discarded_records: int = _counter(
+        "Records whose TTL passed in queues led by this node, excluding dead letters."
+    )
+    attempt_limit_dropped_records: int = _counter(
+        "Records that reached the attempt limit in queues led by this node, including dead letters."
+    )
+    length_limit_dropped_records: int = _counter(
+        "Records dropped from the head of full queues led by this node, including dead letters."
+    )
+    redriven_records: int = _counter(
+        "Dead letters that left their topic for the subscription that had given them up, where the"
+        " topic's leader is here."
+    )
+    expired_leases: int = _counter("Leases that ended because their time was over.")
+    lost_sessions: int = _counter(
+        "Sessions that partition leaders on this node ended because their consumer was silent."
+    )
+    forwarded_requests: int = _counter(
+        "Requests that this node sent on to the node that leads the partition."
+    )
+    held_requests: int = _counter("Requests that had to wait on this node for a leader.")
+    throttled_requests: int = _counter(
+        "Requests that this node refused because one of its limits was reached."
+    )
+    quota_throttled_requests: int = _counter(
+        "Requests and deliveries that this node refused or delayed because of a principal's quota."
+    )
+    anonymous_requests: int = _counter(
+        "Calls without credentials that this node served because its auth_mode is permissive."
+    )
+    damaged_frames: int = _counter(
+        "Messages from other nodes that arrived damaged. Each of them ended its connection."
+    )
+    elections_won: int = _counter("Leaderships that began on this node.")
+    elections_lost: int = _counter("Leaderships that ended on this node.")
+    leaders_handed_over: int = _counter("Leaderships that this node handed over on purpose.")
+    trimmed_records: int = _counter("Records that retention removed from partitions led here.")
+    compacted_records: int = _counter("Records that compaction removed from partitions led here.")
+    compacted_bytes: int = _counter("Estimated size of the records that compaction removed here.")
+    compaction_reclaimed_bytes: int = _counter(
+        "Bytes that this node's replicas deleted from their logs after compaction."
+    )
+    skewed_stamps: int = _counter(
+        "Timestamps taken from the median of the nodes' clocks, because this node's clock was off."
+    )
+    routed_messages: int = _counter(
+        "Messages that exchanges on this node routed to at least one queue, dead letters included."
+    )
+    unroutable_messages: int = _counter(
+        "Messages that were published to an exchange on this node and matched no queue."
+    )
+    transient_enqueued_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes on this node accepted."
+    )
+    transient_delivered_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes here delivered, repeated ones included."
+    )
+    transient_dropped_messages: int = _counter(
+        "Messages of exclusive queues on this node that expired, overflowed or were rejected."
+    )
+    transient_refused_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes on this node refused at a limit."
+    )
+    transient_spilled_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes on this node spilled to disk."
+    )
+    transient_unreadable_messages: int = _counter(
+        "Spilled messages that were lost because this node could not read them back."
+    )
+    transient_forwarded_messages: int = _counter(
+        "Messages that this node passed to exclusive queues and reply mailboxes on other nodes."
+    )
+    transient_unforwarded_messages: int = _counter(
+        "Messages for exclusive queues and reply mailboxes on other nodes that this node gave up."
+    )
+    transient_lost_queues: int = _counter(
+        "Exclusive queues on this node that the cluster deleted because the node was silent."
+    )
+    transient_queues_now: int = 0
+    transient_bytes_now: int = 0
+    transient_spilled_bytes_now: int = 0
+    calls_now: int = 0
+    read_streams_now: int = 0
+    consume_streams_now: int = 0
+    # By reason of errors.proto (without REASON_): bounded by that list.
+    errors: dict[str, int] = field(default_factory=dict)
+    # By the reason of the abort. The usual ones start at 0, so that `increase` sees their first.
+    aborted_transactions: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(_ABORT_REASONS, 0)
+    )
+    refused_copies: dict[tuple[str, str], int] = field(default_factory=dict)  # by queue and reason
+    # From a request's arrival to its answer, counted where the leader is.
+    produce_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))
+    # From the append of records to their first delivery, a message at a time; where the leader is.
+    delivery_seconds: Histogram = field(default_factory=lambda: Histogram(DELIVERY_BOUNDS))
+    # See watch_loop.
+    loop_gap_seconds: Histogram = field(default_factory=lambda: Histogram(LOOP_GAP_BOUNDS))
+    loop_busy_max_seconds: float = 0.0
+    # It rises when a replica applies entries or changes its role, so statistics can skip idle ones.
+    partition_changes: int = 0
+    # The keys are an operation and a status, so the routes bound their number.
+    http_requests: dict[tuple[str, int], int] = field(default_factory=dict)
+    http_request_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))
+    http_connections_now: int = 0
+    # Each enabled protocol listener adds its own entry.
+    protocols: dict[str, ProtocolCounters] = field(default_factory=dict)
+
+    def count_http(self, operation: str, status: int, seconds: float) -> None:
+        self.http_requests[operation, status] = self.http_requests.get((operation, status), 0) + 1
+        if operation != "Pull":  # Its duration is the client's choice.
+            self.http_request_seconds.observe(seconds)
+
+    def count_refused_copy(self, queue: str, reason: str) -> None:
+        """Queues beyond the first REFUSING_QUEUES_MAX series are counted without a name."""
+        counts = self.refused_copies
+        is_named = (queue, reason) in counts or len(counts) < REFUSING_QUEUES_MAX
+        key = queue if is_named else "", reason
+        counts[key] = counts.get(key, 0) + 1
+
+    def count_error(self, reason: str) -> None:
+        self.errors[reason] = self.errors.get(reason, 0) + 1
+
+
+async def watch_loop(counters: NodeCounters) -> None:
+    """For ever: how much later than it should this task gets its turn. Everything on the node waits
+    so long meanwhile. A gap shows up to 10 ms shorter than it was. The loop was busy in it as far
+    as its thread did not wait for a core, which other processes had."""
+    loop = asyncio.get_running_loop()
+    with _core_waits() as waited_s:
+        before_s = waited_s()
+        while True:
+            due = loop.time() + _LOOP_LOOK_S
+            await asyncio.sleep(_LOOP_LOOK_S)
+            gap_s, now_s = max(0.0, loop.time() - due), waited_s()
+            counters.loop_gap_seconds.observe(gap_s)
+            if gap_s > _TOLD_GAP_S:
+                text = "this node stood still for %.1f s: it lacked a processor, memory or its disk"
+                logger.warning(text, gap_s)
+            busy_s = gap_s - (now_s - before_s)
+            counters.loop_busy_max_seconds = max(counters.loop_busy_max_seconds, busy_s)
+            before_s = now_s
+
+
+@contextmanager
+def _core_waits() -> Iterator[Callable[[], float]]:
+    """How many seconds this thread was ready to run and had no core, so far; always 0 where the
+    kernel does not tell."""
+    try:
+        descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
+    except OSError:
+        yield lambda: 0.0
+        return
+    try:
+        yield lambda: int(os.pread(descriptor, 64, 0).split()[1]) / 1e9
+    finally:
+        os.close(descriptor)

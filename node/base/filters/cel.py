@@ -1,0 +1,444 @@
+"""The `filter` of a subscription: which records it wants, by their keys and headers.
+
+    headers.type == "order" && (key.startsWith("eu-") || headers["retry-count"] > 3)
+
+The language is a subset of CEL, the Common Expression Language. A test of a missing header is
+neither true nor false, and neither is its negation. A record matches only if the result is true.
+
+Filters are stored as text and evaluated by partition leaders of any release, so the meaning of a
+stored text must never change. It differs from CEL in two ways:
+
+  * In a stored filter, `!a == b` means `!(a == b)`, whereas CEL reads `(!a) == b`. New filters pass
+    through `stored_form`, which spells the CEL meaning in a way that every release understands.
+  * There are a few extensions, such as `has(headers["x"])` and an order between booleans and
+    numbers. The manual lists them all.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
+from itertools import takewhile
+from string import whitespace
+from struct import Struct
+from typing import Any, NamedTuple, NoReturn
+
+from node.base.records.steps import Steps
+from quorumq.v1 import records_pb2 as pb
+
+FILTER_BYTES_MAX = 1_000
+_NESTING_MAX = 20
+_SHORT_BYTES_MAX, _SEARCH_BYTES, _SEARCHED_BYTES_PER_US = 256, 256 << 10, 200
+_UNCHARGED_US_MAX = 10
+
+# Texts are bytes, and None is null: a record without key, a header without value.
+Value = bytes | int | float | None
+Look = Callable[["_Fields"], object]  # a Value, or _ABSENT
+Test = Callable[["_Fields"], bool | None]  # None: neither true nor false
+
+_ABSENT = object()
+_NUMBERS = {
+    pb.HEADER_TYPE_INT64: Struct(">q"),
+    pb.HEADER_TYPE_DOUBLE: Struct(">d"),
+    pb.HEADER_TYPE_BOOL: Struct(">?"),
+    pb.HEADER_TYPE_TIMESTAMP_MS: Struct(">q"),
+}
+_ORDERS: dict[str, Callable[[Any, Any], bool]] = {
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
+_METHODS: dict[str, Callable[[bytes, bytes], bool]] = {
+    "startsWith": bytes.startswith,
+    "endsWith": bytes.endswith,
+    "contains": bytes.__contains__,
+}
+_CONSTANTS = {"true": True, "false": False, "null": None}
+_ESCAPES = {"n": "\n", "t": "\t", "\\": "\\", '"': '"', "'": "'"}
+_TOKEN = re.compile(
+    r"""\s*(?:
+        (?P<text>"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')
+      | (?P<number>-?\d+(?:\.\d+)?)
+      | (?P<name>[A-Za-z_]\w*)
+      | (?P<sign>&&|\|\||[=!<>]=|[<>!()\[\].,])
+      | (?P<end>$)
+    )""",
+    re.VERBOSE | re.ASCII,
+)
+
+
+class FilterError(ValueError):
+    """`position`: of the character where it goes wrong, from 1."""
+
+    def __init__(self, position: int, description: str) -> None:
+        super().__init__(f"at character {position}: {description}")
+        self.position = position
+
+
+class RecordFilter:
+    """Decides whether a record is wanted. The constructor raises FilterError."""
+
+    def __init__(self, expression: str) -> None:
+        parser = _Parser(expression)
+        self._test = parser.parse()
+        self._searches = parser.searches
+
+    def __call__(self, record: pb.Record) -> bool:
+        return self._test(_Fields(record)) is True
+
+    def steps(self, record: pb.Record) -> Steps[bool]:
+        """Decides in steps, which only a record with long texts or many headers needs."""
+        fields = _Fields(record)
+        for look, text in self._searches:
+            value = look(fields)
+            if isinstance(value, bytes) and len(value) > _SHORT_BYTES_MAX:
+                fields.found[look, text] = yield from _search(value, text)
+        is_wanted = self._test(fields) is True
+        if fields.cost_us > _UNCHARGED_US_MAX:
+            yield fields.cost_us
+        return is_wanted
+
+
+record_filter = lru_cache(maxsize=1_024)(RecordFilter)
+
+
+def stored_form(expression: str) -> str:
+    """Returns the text to store for a new filter, so that `!` binds as tightly as in CEL.
+
+    Only comparisons with a negated left side change: `!headers.a == false` becomes `headers.a`.
+    Raises FilterError, also if such a comparison is with anything but booleans.
+    """
+    parser = _Parser(expression)
+    parser.parse()
+    for found in reversed(parser.negated_comparisons):
+        expression = expression[: found.start] + _respelled(found) + expression[found.end :]
+    return expression
+
+
+class _NegatedComparison(NamedTuple):
+    """`!operand sign constants` at expression[start:end]. `text` is that part without the `!`."""
+
+    start: int
+    end: int
+    text: str
+    operand: str
+    sign: str
+    constants: list[Value]
+
+
+def _respelled(found: _NegatedComparison) -> str:
+    """Returns an equivalent of the CEL meaning, which has a value only for a boolean operand."""
+    operand = found.operand
+    if operand == "key" or not all(isinstance(one, bool) for one in found.constants):
+        raise FilterError(
+            found.start + 1,
+            f"! binds tighter than {found.sign} and applies only to booleans;"
+            f" to negate the comparison, write !({found.text})",
+        )
+    sign = "==" if found.sign == "in" else found.sign
+    if_true, if_false = (
+        any(_compared(sign, not value, one) for one in found.constants) for value in (True, False)
+    )
+    if if_true != if_false:
+        return operand if if_true else f"!{operand}"
+    return f"({operand} {'||' if if_true else '&&'} !{operand})"
+
+
+# --- what is found out of a record ---------------------------------------------------------------
+
+
+class _Fields:
+    """Reads each part of a record at most once, however many tests a filter has."""
+
+    __slots__ = ("_headers", "_record", "_unread", "_values", "cost_us", "found")
+
+    def __init__(self, record: pb.Record) -> None:
+        self.cost_us = 0
+        self.found: dict[tuple[Look, bytes], bool] = {}  # the searches that were done in advance
+        self._record = record
+        self._unread = iter(record.headers)
+        self._headers: dict[str, pb.Header] = {}
+        self._values: dict[str | None, object] = {}
+
+    def value(self, name: str | None) -> object:
+        """Returns the key for None, and otherwise the first header of that name."""
+        if name not in self._values:
+            if name is not None:
+                value = self._header(name)
+            else:
+                value = self._record.key if self._record.HasField("key") else None
+            self._values[name] = value
+            self.cost_us += len(value) >> 10 if isinstance(value, bytes) else 0
+        return self._values[name]
+
+    def _header(self, name: str) -> object:
+        """Nobody has checked that a header's value is what its type says."""
+        while (header := self._headers.get(name)) is None:
+            if (unread := next(self._unread, None)) is None:
+                return _ABSENT
+            self._headers.setdefault(unread.name, unread)
+            self.cost_us += 1
+        if not header.HasField("value"):
+            return None
+        value, number = header.value, _NUMBERS.get(header.type)
+        if number is None:
+            return value
+        return number.unpack(value)[0] if len(value) == number.size else _ABSENT
+
+
+def _key(record: _Fields) -> object:
+    return record.value(None)
+
+
+def _header(name: str) -> Look:
+    return lambda record: record.value(name)
+
+
+def _search(value: bytes, text: bytes) -> Steps[bool]:
+    for at in range(0, len(value), _SEARCH_BYTES):
+        yield min(len(value) - at, _SEARCH_BYTES) // _SEARCHED_BYTES_PER_US
+        if value.find(text, at, at + _SEARCH_BYTES + len(text)) >= 0:
+            return True
+    return False
+
+
+def _is_equal(left: Value, right: Value) -> bool:
+    """Python's True is 1, CEL's is not."""
+    return left == right and isinstance(left, bool) == isinstance(right, bool)
+
+
+def _compared(sign: str, left: Value, right: Value) -> bool | None:
+    """Only two texts or two numbers have an order. Booleans count as 0 and 1."""
+    if sign in ("==", "!="):
+        return _is_equal(left, right) == (sign == "==")
+    are_texts = isinstance(left, bytes) and isinstance(right, bytes)
+    are_numbers = isinstance(left, (int, float)) and isinstance(right, (int, float))
+    return _ORDERS[sign](left, right) if are_texts or are_numbers else None
+
+
+def _all(tests: Sequence[Test]) -> Test:
+    def test(record: _Fields) -> bool | None:
+        result: bool | None = True
+        for one in tests:
+            if (told := one(record)) is False:
+                return False
+            result = result and told
+        return result
+
+    return test if len(tests) > 1 else tests[0]
+
+
+def _not(inner: Test) -> Test:
+    def test(record: _Fields) -> bool | None:
+        told = inner(record)
+        return None if told is None else not told
+
+    return test
+
+
+def _any(tests: Sequence[Test]) -> Test:
+    return _not(_all([_not(test) for test in tests])) if len(tests) > 1 else tests[0]
+
+
+def _of(look: Look, tell: Callable[[Value], bool | None]) -> Test:
+    def test(record: _Fields) -> bool | None:
+        value = look(record)
+        return None if value is _ABSENT else tell(value)  # type: ignore[arg-type]
+
+    return test
+
+
+# --- the text ------------------------------------------------------------------------------------
+
+
+class _Token(NamedTuple):
+    kind: str
+    text: str
+    position: int
+
+
+class _Parser:
+    """By descent, one method a level. Each raises FilterError."""
+
+    def __init__(self, expression: str) -> None:
+        self.negated_comparisons: list[_NegatedComparison] = []
+        self.searches: list[tuple[Look, bytes]] = []
+        self._expression = expression
+        self._tokens: list[_Token] = []
+        self._at = 0
+        self._depth = 0
+        end = 0
+        while not self._tokens or self._tokens[-1].kind != "end":
+            found = _TOKEN.match(expression, end)
+            if found is None:
+                start = end + len(expression[end:]) - len(expression[end:].lstrip(whitespace))
+                what = "a text that does not end" if expression[start] in "\"'" else "no part of it"
+                raise FilterError(start + 1, f"{expression[start]!r} is {what}")
+            kind, end = found.lastgroup or "", found.end()
+            self._tokens.append(_Token(kind, found[kind], found.start(kind) + 1))
+
+    def parse(self) -> Test:
+        test = self._alternatives()
+        if self._next.kind != "end":
+            self._refuse("&&, || or the end")
+        return test
+
+    def _alternatives(self) -> Test:
+        tests = [self._conjunction()]
+        while self._takes("||"):
+            tests.append(self._conjunction())
+        return _any(tests)
+
+    def _conjunction(self) -> Test:
+        tests = [self._single()]
+        while self._takes("&&"):
+            tests.append(self._single())
+        return _all(tests)
+
+    def _single(self) -> Test:
+        begin = self._next
+        if begin.text not in ("!", "("):
+            return self._test()
+        self._at += 1
+        self._depth += 1
+        if self._depth > _NESTING_MAX:
+            raise FilterError(begin.position, f"more than {_NESTING_MAX} brackets and ! in another")
+        if begin.text == "!":
+            test = _not(self._single())
+        else:
+            test = self._alternatives()
+            self._take(")")
+        self._depth -= 1
+        return test
+
+    def _test(self) -> Test:
+        if self._takes("has"):
+            self._take("(")
+            look = self._header()
+            self._take(")")
+            return lambda record: look(record) is not _ABSENT
+        first = self._at
+        look = self._look()
+        sign = self._next
+        if sign.text == ".":
+            return self._method(look)
+        if self._takes("in"):
+            values = self._values()
+            self._note_negation(first, sign, values)
+            return _of(look, lambda value: any(_is_equal(value, one) for one in values))
+        if sign.text in ("==", "!=", *_ORDERS):
+            self._at += 1
+            constant = self._constant()
+            self._note_negation(first, sign, [constant])
+            return _of(look, lambda value: _compared(sign.text, value, constant))
+        return _of(look, lambda value: value if isinstance(value, bool) else None)
+
+    def _note_negation(self, first: int, sign: _Token, constants: list[Value]) -> None:
+        """Records the comparison that began at token `first` if `!` precedes it."""
+        negations = list(takewhile(lambda token: token.text == "!", self._tokens[:first][::-1]))
+        if len(negations) % 2 == 0:
+            return  # CEL's parser drops pairs of them
+        last = self._tokens[self._at - 1]
+        begin, end = self._tokens[first].position - 1, last.position - 1 + len(last.text)
+        self.negated_comparisons.append(
+            _NegatedComparison(
+                start=negations[0].position - 1,
+                end=end,
+                text=self._expression[begin:end],
+                operand=self._expression[begin : sign.position - 1].rstrip(),
+                sign=sign.text,
+                constants=constants,
+            )
+        )
+
+    def _method(self, look: Look) -> Test:
+        self._take(".")
+        method = _METHODS.get(self._next.text)
+        if method is None:
+            self._refuse("startsWith, endsWith or contains")
+        self._at += 1
+        self._take("(")
+        text = self._constant()
+        if not isinstance(text, bytes):
+            self._at -= 1
+            self._refuse("a text")
+        self._take(")")
+        test = _of(look, lambda value: method(value, text) if isinstance(value, bytes) else None)
+        if method is not _METHODS["contains"]:
+            return test
+        self.searches.append(search := (look, text))
+        return lambda record: record.found[search] if search in record.found else test(record)
+
+    # --- parts of a test -------------------------------------------------------------------------
+
+    def _look(self) -> Look:
+        if self._takes("key"):
+            return _key
+        return self._header()
+
+    def _header(self) -> Look:
+        if not self._takes("headers"):
+            self._refuse("key, headers, has, ! or (")
+        if self._takes("["):
+            name = self._constant()
+            if not isinstance(name, bytes):
+                self._at -= 1
+                self._refuse("the header's name in quotes")
+            self._take("]")
+            return _header(name.decode())
+        self._take(".")
+        token = self._next
+        if token.kind != "name":
+            self._refuse("the header's name")
+        self._at += 1
+        return _header(token.text)
+
+    def _values(self) -> list[Value]:
+        self._take("[")
+        values = [self._constant()]
+        while self._takes(","):
+            values.append(self._constant())
+        self._take("]")
+        return values
+
+    def _constant(self) -> Value:
+        token = self._next
+        if token.kind == "number":
+            self._at += 1
+            return float(token.text) if "." in token.text else int(token.text)
+        if token.text in _CONSTANTS:
+            self._at += 1
+            return _CONSTANTS[token.text]
+        if token.kind != "text":
+            self._refuse("a text in quotes, a number, true, false or null")
+        self._at += 1
+        return re.sub(r"\\(.)", partial(_unescaped, token), token.text[1:-1]).encode()
+
+    # --- tokens ----------------------------------------------------------------------------------
+
+    @property
+    def _next(self) -> _Token:
+        return self._tokens[self._at]
+
+    def _takes(self, text: str) -> bool:
+        is_next = self._next.text == text  # texts have their quotes
+        self._at += is_next
+        return is_next
+
+    def _take(self, text: str) -> None:
+        if not self._takes(text):
+            self._refuse(text)
+
+    def _refuse(self, expected: str) -> NoReturn:
+        token = self._next
+        found = "the end" if token.kind == "end" else token.text
+        raise FilterError(token.position, f"expected {expected}, found {found}")
+
+
+def _unescaped(token: _Token, found: re.Match[str]) -> str:
+    if found[1] not in _ESCAPES:
+        raise FilterError(token.position + 1 + found.start(), f"{found[0]} stands for nothing")
+    return _ESCAPES[found[1]]

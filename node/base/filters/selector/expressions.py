@@ -1,0 +1,257 @@
+"""Builds the closures that evaluate a selector. None stands for both NULL and UNKNOWN."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from node.base.filters.java_values import JavaInt, UntypedText
+from node.base.filters.selector.like import LikePattern
+from node.base.filters.selector.operations import (
+    ARITHMETIC,
+    TEXT_CHARACTERS_MAX,
+    EvaluationFailed,
+    are_equal,
+    boolean_in,
+    compare,
+    negate,
+)
+from node.base.filters.selector.values import COMPARED_PER_US, Values
+
+Evaluate = Callable[[Values], Any]
+
+ORDERS: dict[str, Callable[[Any, Any], bool]] = {
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
+_TEXTS = (str, UntypedText)
+_INTEGERS = (JavaInt, int)
+# Beyond the plain cases, operands may have to be converted between numbers and texts.
+_OPERATION_US, _CONCATENATION_US = 5, 25
+
+
+class Expression(NamedTuple):
+    """Holds a compiled part of a selector, and what the parser must know about it.
+
+    Only a condition has `test`, which is used where UNKNOWN and FALSE need not be told apart. It
+    may stop earlier than `evaluate`, and so avoid an operand whose evaluation would fail.
+    `depth` counts the closures that call each other. Only an identifier has `name`.
+    """
+
+    evaluate: Evaluate
+    depth: int = 1
+    test: Evaluate | None = None
+    name: str | None = None
+    is_literal: bool = False
+    value: object = None
+
+
+def _above(*operands: Expression) -> int:
+    return 1 + max(operand.depth for operand in operands)
+
+
+def _condition(evaluate: Evaluate, *operands: Expression) -> Expression:
+    return Expression(evaluate, _above(*operands), evaluate)
+
+
+def literal(value: object) -> Expression:
+    def evaluate(_: Values) -> object:
+        return value
+
+    test = evaluate if value is None or isinstance(value, bool) else None
+    return Expression(evaluate, test=test, is_literal=True, value=value)
+
+
+def identifier(name: str) -> Expression:
+    return Expression(lambda values: values[name], name=name)
+
+
+def truth_of(operand: Expression) -> Expression:
+    """Turns an identifier into a condition, which is false for any value but a boolean."""
+    read = operand.evaluate
+
+    def evaluate(values: Values) -> bool | None:
+        value = read(values)
+        if type(value) is UntypedText:
+            return boolean_in(value) is True
+        return None if value is None else value is True
+
+    return _condition(evaluate, operand)
+
+
+def junction(operands: Sequence[Expression], *, decisive: bool) -> Expression:
+    """Returns the OR of conditions if `decisive` is true, and otherwise their AND."""
+    evaluations = [operand.evaluate for operand in operands]
+    tests = [operand.test or operand.evaluate for operand in operands]
+
+    def evaluate(values: Values) -> bool | None:
+        result: bool | None = not decisive
+        for one in evaluations:
+            value: object = one(values)
+            if value is decisive:
+                return decisive
+            if value is None:
+                result = None
+        return result
+
+    def test(values: Values) -> bool:
+        for one in tests:
+            if (one(values) is True) is decisive:
+                return decisive
+        return not decisive
+
+    return Expression(evaluate, _above(*operands), test)
+
+
+def inverse(operand: Expression) -> Expression:
+    read = operand.evaluate
+    return _condition(lambda values: None if (v := read(values)) is None else not v, operand)
+
+
+def is_null(operand: Expression) -> Expression:
+    read = operand.evaluate
+    return _condition(lambda values: read(values) is None, operand)
+
+
+def equality(left: Expression, right: Expression, converts_strings: bool) -> Expression:
+    """As in ActiveMQ, two missing values are equal, and only a missing left one is UNKNOWN."""
+    read_left, read_right, name, constant = left.evaluate, right.evaluate, left.name, right.value
+    if name is not None and name == right.name:
+        return _condition(lambda _: True, left)  # Even a byte array equals itself.
+    if name is not None and (alike := _alike_types(constant)):
+
+        def with_literal(values: Values) -> bool | None:
+            value = values[name]
+            if type(value) in alike:
+                return bool(value == constant)
+            if value is None:
+                return None
+            values.spent_us += _OPERATION_US
+            return are_equal(value, constant, converts_strings)
+
+        return _condition(with_literal, left)
+
+    def evaluate(values: Values) -> bool | None:
+        one, other = read_left(values), read_right(values)
+        if one is None:
+            return True if other is None else None
+        if _is_long(one) and _is_long(other):
+            return values.original(one) is values.original(other)
+        values.spent_us += _operation_us(one)
+        return other is not None and are_equal(one, other, converts_strings)
+
+    return _condition(evaluate, left, right)
+
+
+def _is_long(operand: Any) -> bool:
+    """Returns whether this is a text that only a record can hold."""
+    return type(operand) in _TEXTS and len(operand) > TEXT_CHARACTERS_MAX
+
+
+def _operation_us(operand: Any) -> int:
+    length = min(len(operand), TEXT_CHARACTERS_MAX) if type(operand) in _TEXTS else 0
+    return _OPERATION_US + length // COMPARED_PER_US
+
+
+def _alike_types(constant: object) -> tuple[type, ...]:
+    """Returns the types for which Python's `==` with this literal gives the right result."""
+    return next((types for types in (_TEXTS, _INTEGERS) if type(constant) in types), ())
+
+
+def _order_test(
+    sign: str, right: Expression, converts_strings: bool
+) -> Callable[[Any, Values], bool | None]:
+    """Returns a function that compares an evaluated left operand with `right`."""
+    holds, read_right = ORDERS[sign], right.evaluate
+
+    def test(value: Any, values: Values) -> bool | None:
+        if value is None:
+            return None
+        other = read_right(values)
+        if type(value) in _INTEGERS and type(other) is JavaInt:
+            return holds(value, other)
+        if type(value) is bytes or type(other) is bytes:
+            raise EvaluationFailed
+        if other is None:
+            return None
+        values.spent_us += _operation_us(value)
+        order = compare(value, other, converts_strings)
+        return order is not None and holds(order, 0)
+
+    return test
+
+
+def ordering(sign: str, left: Expression, right: Expression, converts_strings: bool) -> Expression:
+    read, test = left.evaluate, _order_test(sign, right, converts_strings)
+    return _condition(lambda values: test(read(values), values), left, right)
+
+
+def between(
+    operand: Expression,
+    low: Expression,
+    high: Expression,
+    converts_strings: bool,
+    *,
+    is_negated: bool,
+) -> Expression:
+    """Evaluates the operand only once, because nested ranges would otherwise double the work."""
+    read = operand.evaluate
+    test_low = _order_test("<" if is_negated else ">=", low, converts_strings)
+    test_high = _order_test(">" if is_negated else "<=", high, converts_strings)
+
+    def evaluate(values: Values) -> bool | None:
+        value = read(values)
+        if (first := test_low(value, values)) is is_negated:
+            return is_negated
+        if (second := test_high(value, values)) is is_negated:
+            return is_negated
+        return None if first is None else second
+
+    def test_inside(values: Values) -> bool | None:
+        value = read(values)
+        return test_low(value, values) and test_high(value, values)
+
+    depth = _above(operand, low, high)
+    return Expression(evaluate, depth, evaluate if is_negated else test_inside)
+
+
+def membership(operand: Expression, texts: frozenset[str]) -> Expression:
+    read = operand.evaluate
+    return _condition(
+        lambda values: value in texts if type(value := read(values)) in _TEXTS else None, operand
+    )
+
+
+def like(operand: Expression, pattern: LikePattern) -> Expression:
+    read, matches = operand.evaluate, pattern.matches
+
+    def evaluate(values: Values) -> bool | None:
+        value = read(values)
+        return None if value is None else type(value) in _TEXTS and matches(value, values)
+
+    return _condition(evaluate, operand)
+
+
+def negative(operand: Expression) -> Expression:
+    read = operand.evaluate
+
+    def evaluate(values: Values) -> object:
+        values.spent_us += _OPERATION_US
+        return negate(read(values))
+
+    return Expression(evaluate, _above(operand))
+
+
+def arithmetic(sign: str, left: Expression, right: Expression) -> Expression:
+    apply, read_left, read_right = ARITHMETIC[sign], left.evaluate, right.evaluate
+
+    def evaluate(values: Values) -> object:
+        if (one := read_left(values)) is None or (other := read_right(values)) is None:
+            return None
+        values.spent_us += _CONCATENATION_US if type(one) in _TEXTS else _OPERATION_US
+        return apply(one, other)
+
+    return Expression(evaluate, _above(left, right))

@@ -1,0 +1,224 @@
+"""Parses a selector by recursive descent, with one method for each level of precedence.
+
+From the loosest: OR; AND; `=`, `<>` and IS NULL; the other comparisons; `+` and `-`; `*`, `/` and
+`%`; signs and NOT. ActiveMQ binds NOT this tightly, although SQL does not.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NoReturn
+
+from node.base.filters.selector import expressions as build
+from node.base.filters.selector.expressions import ORDERS, Evaluate, Expression
+from node.base.filters.selector.like import LikePattern
+from node.base.filters.selector.tokens import SelectorError, Token, number_of, tokens_of, unquoted
+
+NESTING_MAX = 50  # of parentheses, signs and NOT
+DEPTH_MAX = 200  # of operators that are applied to each other's results
+SLOW_LIKE_CHARACTERS_MAX = 1_000
+
+_CONVERTS_STRINGS, _ALLOWS_HYPHENS = "convert_string_expressions:", "hyphenated_props:"
+_PREFIXES = re.compile(f"(?:{_CONVERTS_STRINGS}|{_ALLOWS_HYPHENS})*")
+_CONSTANTS = {"TRUE": True, "FALSE": False, "NULL": None}
+_SHOWN_CHARACTERS_MAX = 40
+
+
+class Parser:
+    """Parses one selector. `identifiers` lists each use, and `operands` counts all operands."""
+
+    def __init__(self, text: str) -> None:
+        self.identifiers: list[str] = []
+        self.operands = 0
+        prefixes = found[0] if (found := _PREFIXES.match(text)) else ""
+        self._converts = _CONVERTS_STRINGS in prefixes
+        self._tokens = tokens_of(text, len(prefixes), allows_hyphens=_ALLOWS_HYPHENS in prefixes)
+        self._next = next(self._tokens)
+        self._nesting = 0
+        self._slow_like_characters = 0
+
+    def parse(self) -> Evaluate:
+        """Raises SelectorError."""
+        first = self._next
+        expression = self._disjunction()
+        if self._next.kind != "end":
+            self._refuse("an operator or the end")
+        condition = _as_condition(expression, first)
+        if condition.depth > DEPTH_MAX:
+            problem = f"more than {DEPTH_MAX} operators are applied to each other's results"
+            raise SelectorError(first.position, problem)
+        return condition.test or condition.evaluate
+
+    def _disjunction(self) -> Expression:
+        operands = [(self._next, self._conjunction())]
+        while self._takes("OR"):
+            operands.append((self._next, self._conjunction()))
+        return _junction(operands, decisive=True)
+
+    def _conjunction(self) -> Expression:
+        operands = [(self._next, self._equality())]
+        while self._takes("AND"):
+            operands.append((self._next, self._equality()))
+        return _junction(operands, decisive=False)
+
+    def _equality(self) -> Expression:
+        left = self._comparison()
+        while sign := self._takes("=", "<>", "IS"):
+            if sign.kind == "IS":
+                is_negated = self._takes("NOT") is not None
+                self._take("NULL")
+                left = build.is_null(left)
+            else:
+                is_negated, right = sign.kind == "<>", self._comparison()
+                _check_equatable(left, right, sign)
+                left = build.equality(left, right, self._converts)
+            if is_negated:
+                left = build.inverse(left)
+        return left
+
+    def _comparison(self) -> Expression:
+        left = self._sum()
+        while sign := self._takes(*ORDERS, "NOT", "BETWEEN", "LIKE", "IN"):
+            if is_negated := sign.kind == "NOT":
+                sign = self._takes("BETWEEN", "LIKE", "IN") or self._refuse("BETWEEN, LIKE or IN")
+            if sign.kind in ORDERS:
+                right = self._sum()
+                _check_ordered(sign, left, right)
+                left = build.ordering(sign.kind, left, right, self._converts)
+            elif sign.kind == "BETWEEN":
+                low = self._sum()
+                self._take("AND")
+                high = self._sum()
+                _check_ordered(sign, left, low, high)
+                left = build.between(left, low, high, self._converts, is_negated=is_negated)
+            else:
+                left = self._like(left, sign) if sign.kind == "LIKE" else self._in(left, sign)
+                if is_negated:
+                    left = build.inverse(left)
+        return left
+
+    def _like(self, left: Expression, sign: Token) -> Expression:
+        text, escape = self._string(), None
+        if self._takes("ESCAPE"):
+            position, escape = self._next.position, self._string()
+            if len(escape) != 1 or escape > "\uffff":
+                raise SelectorError(position, "ESCAPE takes exactly one character")
+        pattern = LikePattern(text, escape)
+        self._slow_like_characters += pattern.slow_characters
+        if self._slow_like_characters > SLOW_LIKE_CHARACTERS_MAX:
+            raise SelectorError(
+                sign.position,
+                "the parts of LIKE patterns that lie between two % and contain _"
+                f" may have at most {SLOW_LIKE_CHARACTERS_MAX} characters in all",
+            )
+        self.operands += 1 + text.count("%") + len(text) // 256
+        return build.like(left, pattern)
+
+    def _in(self, left: Expression, sign: Token) -> Expression:
+        if left.name is None:
+            raise SelectorError(sign.position, "IN needs an identifier on its left")
+        self._take("(")
+        texts = {self._string()}
+        while self._takes(","):
+            texts.add(self._string())
+        self._take(")")
+        return build.membership(left, frozenset(texts))
+
+    def _sum(self) -> Expression:
+        left = self._product()
+        while sign := self._takes("+", "-"):
+            left = build.arithmetic(sign.kind, left, self._product())
+        return left
+
+    def _product(self) -> Expression:
+        left = self._operand()
+        while sign := self._takes("*", "/", "%"):
+            left = build.arithmetic(sign.kind, left, self._operand())
+        return left
+
+    def _operand(self) -> Expression:
+        self.operands += 1
+        opening = self._takes("(", "NOT", "+", "-")
+        if opening is None:
+            return self._atom()
+        self._nesting += 1
+        if self._nesting > NESTING_MAX:
+            problem = f"parentheses, signs and NOT may be nested at most {NESTING_MAX} deep"
+            raise SelectorError(opening.position, problem)
+        first = self._next
+        inner = self._disjunction() if opening.kind == "(" else self._operand()
+        self._nesting -= 1
+        if opening.kind == "(":
+            self._take(")")
+        if opening.kind == "NOT":
+            return build.inverse(_as_condition(inner, first))
+        return build.negative(inner) if opening.kind == "-" else inner
+
+    def _atom(self) -> Expression:
+        if token := self._takes("name", "quoted"):
+            if self._next.kind == "(":
+                raise SelectorError(token.position, f"functions are not supported: {_shown(token)}")
+            self.identifiers.append(token.text if token.kind == "name" else unquoted(token))
+            return build.identifier(self.identifiers[-1])
+        if token := self._takes("text"):
+            return build.literal(unquoted(token))
+        if token := self._takes("integer", "double"):
+            return build.literal(number_of(token))
+        if token := self._takes(*_CONSTANTS):
+            return build.literal(_CONSTANTS[token.kind])
+        if self._next.kind in ("XPATH", "XQUERY"):
+            problem = f"{self._next.kind} is not supported, because selectors do not read the body"
+            raise SelectorError(self._next.position, problem)
+        self._refuse("an identifier, a literal or (")
+
+    def _string(self) -> str:
+        return unquoted(self._takes("text") or self._refuse("a string in single quotes"))
+
+    def _takes(self, *kinds: str) -> Token | None:
+        token = self._next
+        if token.kind not in kinds:
+            return None
+        self._next = next(self._tokens)
+        return token
+
+    def _take(self, kind: str) -> None:
+        if not self._takes(kind):
+            self._refuse(kind)
+
+    def _refuse(self, expected: str) -> NoReturn:
+        raise SelectorError(self._next.position, f"expected {expected}, found {_shown(self._next)}")
+
+
+def _shown(token: Token) -> str:
+    text = token.text[:_SHOWN_CHARACTERS_MAX].encode(errors="replace").decode()
+    return "the end" if token.kind == "end" else text
+
+
+def _as_condition(expression: Expression, first: Token) -> Expression:
+    if expression.test is not None:
+        return expression
+    if expression.name is None:
+        raise SelectorError(first.position, "expected a condition, found a number or a string")
+    return build.truth_of(expression)
+
+
+def _junction(operands: list[tuple[Token, Expression]], *, decisive: bool) -> Expression:
+    if len(operands) == 1:
+        return operands[0][1]
+    return build.junction([_as_condition(one, first) for first, one in operands], decisive=decisive)
+
+
+def _check_equatable(left: Expression, right: Expression, sign: Token) -> None:
+    if any(one.is_literal and one.value is None for one in (left, right)):
+        raise SelectorError(sign.position, "NULL cannot be compared; write IS NULL or IS NOT NULL")
+    if left.is_literal and right.is_literal and left.test and not right.test:
+        raise SelectorError(sign.position, "a boolean cannot be compared with a number or a string")
+
+
+def _check_ordered(sign: Token, *operands: Expression) -> None:
+    for operand in operands:
+        if operand.test is not None:
+            problem = f"{sign.kind} does not apply to conditions, booleans or NULL"
+            raise SelectorError(sign.position, f"{problem}; to negate it, write NOT (...)")
+        if isinstance(operand.value, str):
+            raise SelectorError(sign.position, f"{sign.kind} does not apply to a string literal")

@@ -1,0 +1,72 @@
+"""Matches subjects against the subject filters of many subscriptions at once."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from node.base.filters.wildcards import WildcardTrie, advance, pattern_words, words_of
+
+STEPS_MAX = 10_000
+
+
+class SubjectTrie:
+    """Holds a multiset of wildcard patterns.
+
+    `generation` rises with each new pattern, so callers can tell whether a cached result covers it.
+    """
+
+    def __init__(self) -> None:
+        self.generation = 0
+        self._trie: WildcardTrie[str, None] = WildcardTrie()
+        self._counts: dict[str, int] = {}
+        self._generations: dict[str, int] = {}
+
+    def generation_of(self, pattern: str) -> int:
+        return self._generations[pattern]
+
+    def add(self, pattern: str) -> None:
+        self._counts[pattern] = self._counts.get(pattern, 0) + 1
+        if self._counts[pattern] == 1:
+            self.generation += 1
+            self._generations[pattern] = self.generation
+            self._trie.add(pattern, pattern, None)
+
+    def remove(self, pattern: str) -> None:
+        self._counts[pattern] -= 1
+        if not self._counts[pattern]:
+            del self._counts[pattern], self._generations[pattern]
+            self._trie.remove(pattern, pattern)
+
+    def match(self, subject: str) -> tuple[list[str] | None, int]:
+        """Returns the matching patterns and the number of nodes visited.
+
+        It gives up and returns None beyond STEPS_MAX. Use `matches_subject` in that case.
+        """
+        nodes, steps = self._trie.start(), 0
+        for word in words_of(subject):
+            if (steps := steps + len(nodes)) > STEPS_MAX:
+                return None, steps
+            if not (nodes := advance(nodes, word)):
+                break
+        return [pattern for node in nodes for pattern in node.values], steps
+
+
+def matches_subject(pattern: str, subject: str) -> bool:
+    """Matches one pattern in one step per word. Bit n is set while the first n words match."""
+    by_word, hashes, length = _bits_of(pattern)
+    any_word = by_word.get("*", 0)
+    reached = 1 | (2 & hashes)
+    for word in words_of(subject):
+        reached = reached << 1 & (by_word.get(word, 0) | any_word) | reached & hashes
+        reached |= reached << 1 & hashes
+    return bool(reached >> length)
+
+
+@lru_cache(maxsize=128)
+def _bits_of(pattern: str) -> tuple[dict[str, int], int, int]:
+    """Returns the places of each word and of `#` as bits from 1, and the number of words."""
+    words, by_word = pattern_words(pattern), dict[str, int]()
+    for place, word in enumerate(words, 1):
+        by_word[word] = by_word.get(word, 0) | 1 << place
+    hashes = by_word.pop("#", 0)
+    return by_word, hashes, len(words)

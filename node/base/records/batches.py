@@ -1,0 +1,255 @@
+"""Taking a batch apart: by partition, by command, or to what a reader takes (contract "Records").
+
+The records stay opaque bytes. A batch that needs no cut is never rebuilt.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from node.base.records.ingest import (
+    BYTES_LIMIT,
+    FEATURES,
+    BatchRefused,
+    check_layout,
+    decompress,
+    parse,
+    refuse_unknown,
+)
+from node.base.records.steps import Steps
+from node.partition.commands import Reason
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import records_pb2
+
+# Tag and length around a record, and its key hash and offset delta: at most so many bytes.
+RECORD_OVERHEAD_BYTES = 16
+# Of a request without partition. Each is looked at, and has a result of its own: 2 µs for either.
+SPLIT_RECORDS_MAX = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionShare:
+    """What of a request goes to one partition. `places`: where its records stood in the request."""
+
+    partition: int
+    batch: bytes | memoryview
+    places: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """Records `first` to `last` of a batch, counted from 0. `batch` None: this one record is larger
+    than the reader takes."""
+
+    first: int
+    last: int
+    batch: bytes | None
+
+
+def batch_of(records: Sequence[bytes]) -> bytes:
+    """Returns the plain batch of these serialized records."""
+    listed = wire.OpaqueRecordList(records=records)
+    return wire.OpaqueRecordBatch(record_count=len(records), records=listed).SerializeToString()
+
+
+def split_by_partition(
+    batch: bytes | memoryview,
+    *,
+    hash_slots: int,
+    partition_of_slot: Callable[[int], int],
+    keyless_partition: int,
+    uncompressed_bytes_max: int,
+) -> list[PartitionShare]:
+    """Where the records of a request without partition belong: by key, else by dedup_id, else
+    `keyless_partition`, which the caller draws once per request. Shares come in order of partition,
+    each keeps the request's order. Raises BatchRefused when the batch cannot be parsed, or has more
+    records than one request may have to be split."""
+    opened = parse(wire.OpaqueRecordBatch, batch)
+    check_layout(opened)
+    _expand(opened, uncompressed_bytes_max)
+    if not opened.records.records:
+        raise BatchRefused(Reason.EMPTY_BATCH, "the batch holds no record")
+    if opened.record_count > SPLIT_RECORDS_MAX:
+        raise BatchRefused(
+            Reason.BATCH_TOO_LARGE,
+            f"{opened.record_count} records in a request without partition, {SPLIT_RECORDS_MAX}"
+            " are allowed, because a partition is sought for each: send smaller batches, or choose"
+            " the partition",
+        )
+    places: dict[int, list[int]] = {}
+    for place, record in enumerate(opened.records.records):
+        try:
+            fields = wire.MergedRecords.FromString(record)
+        except DecodeError as error:
+            raise BatchRefused(Reason.MALFORMED_BATCH, f"record {place}: {error}") from error
+        dedup_ids = fields.dedup_id
+        if fields.HasField("key"):
+            partition = partition_of_slot(zlib.crc32(fields.key) % hash_slots)
+        elif dedup_ids:
+            partition = partition_of_slot(zlib.crc32(dedup_ids[-1].encode()) % hash_slots)
+        else:
+            partition = keyless_partition
+        places.setdefault(partition, []).append(place)
+    if len(places) <= 1:
+        whole = next(iter(places), keyless_partition)
+        return [PartitionShare(whole, batch, range(opened.record_count))]
+    shares = [
+        PartitionShare(p, select_records(opened, places[p]), places[p]) for p in sorted(places)
+    ]
+    # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
+    opened.records.ClearField("records")
+    refuse_unknown(opened.records, "of the record list", opened.records.ByteSize())
+    refuse_unknown(opened, "of the batch", len(batch))
+    return shares
+
+
+def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[bytes]]:
+    """Returns an uncompressed batch for each of the ranges, which cover the batch in order."""
+    opened = open_batch(batch, BYTES_LIMIT)
+    # It speaks of the whole batch, so only the last part brings it: the others may be lost.
+    state, opened.producer_state = opened.producer_state, b""
+    found = []
+    for places in parts[:-1]:
+        found.append(select_records(opened, places))
+        yield len(places)
+    opened.producer_state = state
+    return [*found, select_records(opened, parts[-1])]
+
+
+def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> bytes:
+    """The batch of records `first` to `last`, counted from 0, both included; its base offset is
+    that of the first one. Not compressed."""
+    opened = open_batch(batch, uncompressed_bytes_max)
+    return select_records(opened, _indexes(opened, first, last))
+
+
+class BatchCutter:
+    """Parses a batch once for many selections."""
+
+    def __init__(self, batch: bytes, *, uncompressed_bytes_max: int) -> None:
+        self._opened = open_batch(batch, uncompressed_bytes_max)
+
+    def select(self, places: Sequence[int]) -> bytes:
+        """Returns an uncompressed batch of the records at these ascending places."""
+        opened = self._opened
+        if deltas := opened.offset_deltas:
+            return select_records(opened, [bisect_left(deltas, place) for place in places])
+        if places[-1] - places[0] < len(places):
+            return select_records(opened, places)
+        selected = wire.OpaqueRecordBatch.FromString(select_records(opened, places))
+        selected.offset_deltas.extend(place - places[0] for place in places)
+        return selected.SerializeToString()
+
+    @property
+    def size_bytes(self) -> int:
+        return self._opened.ByteSize()
+
+
+def records_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[bytes]:
+    """Each record by itself, as it was produced, up to the last one that the batch still has.
+    The places of those that compaction has cut out are empty."""
+    opened = open_batch(batch, uncompressed_bytes_max)
+    if not opened.offset_deltas:
+        return opened.records.records
+    records = [b""] * (opened.offset_deltas[-1] + 1)
+    for place, record in zip(opened.offset_deltas, opened.records.records, strict=True):
+        records[place] = record
+    return records
+
+
+def pieces(
+    batch: bytes, *, first: int, last: int, bytes_max: int, uncompressed_bytes_max: int
+) -> list[Piece]:
+    """Records `first` to `last` in batches of at most `bytes_max`, as few as possible."""
+    opened = open_batch(batch, uncompressed_bytes_max)
+    records, indexes = opened.records.records, _indexes(opened, first, last)
+    places = opened.offset_deltas or range(len(records))
+    overhead = len(opened.producer_state) + 64
+
+    def piece(begin: int, end: int) -> Piece:
+        return Piece(places[begin], places[end - 1], select_records(opened, range(begin, end)))
+
+    found: list[Piece] = []
+    start, size = indexes.start, overhead
+    for index in indexes:
+        record_bytes = len(records[index]) + RECORD_OVERHEAD_BYTES
+        if overhead + record_bytes > bytes_max:
+            if start < index:
+                found.append(piece(start, index))
+            found.append(Piece(places[index], places[index], None))
+            start, size = index + 1, overhead
+        elif size + record_bytes > bytes_max:
+            found.append(piece(start, index))
+            start, size = index, overhead + record_bytes
+        else:
+            size += record_bytes
+    if start < indexes.stop:
+        found.append(piece(start, indexes.stop))
+    return found
+
+
+def first_created(
+    batch: bytes, time_ms: int, *, append_time_ms: int, uncompressed_bytes_max: int
+) -> int | None:
+    """Place of the first record created at `time_ms` or later, None if there is none. A record
+    without timestamp was created when it was appended."""
+    opened = open_batch(batch, uncompressed_bytes_max)
+    for index, record in enumerate(opened.records.records):
+        fields = records_pb2.Record.FromString(record)
+        if (fields.timestamp_ms if fields.HasField("timestamp_ms") else append_time_ms) >= time_ms:
+            return opened.offset_deltas[index] if opened.offset_deltas else index
+    return None
+
+
+def _indexes(opened: wire.OpaqueRecordBatch, first: int, last: int) -> range:
+    """Returns where the record list has the places from `first` to `last`."""
+    if deltas := opened.offset_deltas:
+        return range(bisect_left(deltas, first), bisect_right(deltas, last))
+    return range(first, last + 1)
+
+
+def open_batch(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.OpaqueRecordBatch:
+    """The batch with its records apart; a compressed body becomes a plain one."""
+    opened = parse(wire.OpaqueRecordBatch, batch)
+    _expand(opened, uncompressed_bytes_max)
+    return opened
+
+
+def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None:
+    """Decompresses the body in place and checks the number of records."""
+    if opened.HasField("compressed"):
+        body = decompress(opened.compressed, opened.uncompressed_bytes, uncompressed_bytes_max)
+        try:
+            opened.records.MergeFromString(body)
+        except DecodeError as error:
+            raise BatchRefused(Reason.MALFORMED_BATCH, f"cannot be parsed: {error}") from error
+        opened.codec = opened.uncompressed_bytes = 0
+        opened.features &= ~FEATURES["compression"]
+    if opened.records.records and len(opened.records.records) != opened.record_count:
+        raise BatchRefused(
+            Reason.MALFORMED_BATCH,
+            f"record_count is {opened.record_count}, there are {len(opened.records.records)}",
+        )
+
+
+def select_records(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:
+    """A batch of these records. Columns that there are are kept, offset deltas start at 0."""
+    records = opened.records.records
+    selected = wire.OpaqueRecordBatch(
+        format=opened.format,
+        record_count=len(places),
+        features=opened.features,
+        records=wire.OpaqueRecordList(records=[records[place] for place in places]),
+        producer_state=opened.producer_state,
+    )
+    if opened.key_hashes:
+        selected.key_hashes.extend(opened.key_hashes[place] for place in places)
+    deltas = opened.offset_deltas
+    if deltas and deltas[places[-1]] - (base := deltas[places[0]]) >= len(places):
+        selected.offset_deltas.extend(deltas[place] - base for place in places)
+    return selected.SerializeToString()

@@ -1,0 +1,602 @@
+"""Validates a produced batch once, on the leader, so that replicas can treat it as opaque bytes.
+
+A valid batch is proposed and stored exactly as it arrived. No record is examined on its own unless
+a feature needs it: all records are parsed as one merged message (see proto/node/v1/wire.proto),
+whose unknown fields are whatever a plain record does not have. Measured for 100-byte records with
+key and timestamp: 65 ns per record; parsing into records and comparing sizes took 108 ns, touching
+one field of each record in Python 158 ns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+
+import zstandard
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from node.base.records.runs import QUICK_BYTES, Run, envelope_and_records, runs_of
+from node.base.records.steps import Steps, completed
+from node.partition.commands import (
+    DEDUP_ID_BYTES_MAX,
+    PRODUCER_STATE_BYTES_MAX,
+    UNSTAMPED,
+    Append,
+    Reason,
+)
+from node.v1 import command_pb2 as command
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import records_pb2
+
+BYTES_LIMIT = 16_777_216
+REQUEST_BYTES_MAX = 20 << 20  # the largest batch that a topic may allow, and what is around it
+RECORDS_MAX = 100_000
+HEADERS_MAX = 1_000
+HEADERS_PER_BATCH_MAX = 300_000  # to look at them takes 0.1 s
+_FRAMING_BYTES_MAX = 6 * RECORDS_MAX  # tag and length around each record
+# Around the records of a batch: also the hash of each key, and what a batch has once.
+ENVELOPE_BYTES_MAX = _FRAMING_BYTES_MAX + 4 * RECORDS_MAX + 1_000
+# Fields that this node does not know may be there if they are zero or empty.
+UNKNOWN_BYTES_MAX = 32 << 10
+NUMBER_MAX = (1 << 53) - 1
+HEADER_NAME_BYTES_MAX = 200
+SUBJECT_BYTES_MAX = 1_000
+
+# Bits of quorumq.v1.Feature, by name.
+FEATURES = {
+    "subject": 1 << 1,
+    "dedup_id": 1 << 2,
+    "priority": 1 << 3,
+    "delay": 1 << 4,
+    "ttl": 1 << 5,
+    "transaction": 1 << 7,
+    "producer_state": 1 << 8,
+    "compression": 1 << 9,
+}
+# What each feature_level of a topic added, from level 1 on. A level that is out stays as it is. The
+# rest is refused by name (contract, first paragraph).
+FEATURE_LEVELS = (
+    ("subject", "dedup_id", "producer_state", "compression"),
+    ("priority", "delay", "ttl"),
+)
+
+
+def features_at(feature_level: int) -> int:
+    """The bits that records of a topic of that level may have."""
+    return sum(FEATURES[name] for added in FEATURE_LEVELS[:feature_level] for name in added)
+
+
+FEATURES_DELIVERED = features_at(len(FEATURE_LEVELS))
+# Records that have one of these are not simply delivered in order.
+SCHEDULED = FEATURES["priority"] | FEATURES["delay"] | FEATURES["ttl"]
+
+CODEC_ZSTD = 1
+# What a decoder may allocate for its window, whatever a frame's header asks for.
+_WINDOW_BYTES_MAX = 1 << 24
+
+PRIORITY_MAX, ADAPTED_PRIORITY_MAX = 9, 255
+TTL_MS_MAX = _YEAR_MS = 31_536_000_000
+# When a record is to be delivered: column, feature, greatest value.
+_SCHEDULE = (
+    ("priority", "priority", PRIORITY_MAX),
+    ("deliver_at_ms", "delay", NUMBER_MAX),
+    ("delay_ms", "delay", _YEAR_MS),
+    ("expires_at_ms", "ttl", NUMBER_MAX),
+    ("ttl_ms", "ttl", TTL_MS_MAX),
+)
+_ONCE_A_RECORD = (
+    *("timestamp_ms", "subject", "dedup_id", "protocol_data"),
+    *(name for name, _, _ in _SCHEDULE),
+)
+_HEADER_TYPE_MAX = 6
+RESERVED_PREFIX = "quorumq-"
+# A header takes five bytes at least: tag and length around it, tag, length and a byte of name.
+_HEADER_BYTES_MIN = 5
+_QUICK_FIELDS_MAX = 40_000  # A batch with more is checked in steps.
+
+
+T = TypeVar("T")
+M = TypeVar("M", bound=Message)
+
+# Parses the records apart. A function, because mostly the result is needed for its length only, and
+# two parsed copies of a large batch alive at once make malloc return memory and fetch it again.
+Opaque = Callable[[], wire.OpaqueRecordList]
+# Holds the command that stores a valid batch, and the dedup ids of its records.
+Ingested = tuple[Append, Sequence[bytes]]
+
+
+class BatchRefused(Exception):
+    """Certainly not stored. `feature`: what is not supported, see quorumq.v1.Error."""
+
+    def __init__(self, reason: Reason, message: str, *, feature: str = "") -> None:
+        super().__init__(f"{reason}: {message}")
+        self.reason = reason
+        self.message = message
+        self.feature = feature
+
+
+@dataclass(frozen=True, slots=True)
+class BatchLimits:
+    """The topic's. Bytes are those of a serialised Record, and of all of a batch together, before
+    compression. `features` are the bits that its feature_level has. `checks_headers`: False for
+    records that a node took before, which may have more by now: the broker's own."""
+
+    record_bytes_max: int = 1_048_576
+    batch_bytes_max: int = 1_048_576
+    features: int = FEATURES_DELIVERED
+    checks_headers: bool = True
+    requires_keys: bool = False
+
+
+def ingest(
+    batch: bytes | memoryview,
+    limits: BatchLimits,
+    *,
+    has_producer: bool,
+    allows_protocol_data: bool = True,
+) -> Ingested:
+    """Check a quorumq.v1.RecordBatch as a producer sent it. Returns the command that stores it,
+    not stamped yet, and the records' dedup ids: none, or one for each record (b"" = it has none);
+    the caller puts them into the command. `has_producer`: the request carries a producer identity.
+    Raises BatchRefused."""
+    steps = ingest_steps(
+        batch, limits, has_producer=has_producer, allows_protocol_data=allows_protocol_data
+    )
+    return completed(steps)
+
+
+def ingest_steps(
+    batch: bytes | memoryview,
+    limits: BatchLimits,
+    *,
+    has_producer: bool,
+    allows_protocol_data: bool = True,
+) -> Steps[Ingested]:
+    """Does what `ingest` does, and yields the microseconds of each step of a costly batch."""
+    merged, text = yield from _opened(batch)
+    features = _check_envelope(merged, limits, has_producer=has_producer)
+    count, state = merged.record_count, merged.producer_state
+    append = Append(UNSTAMPED, batch, count, producer_state=state, features=features)
+    check = _RecordCheck(append, limits, allows_protocol_data)
+    records, opaque = merged.records, partial(_opaque_records, batch)
+    if merged.HasField("compressed"):
+        text = yield from _decompressed(merged, limits.batch_bytes_max)
+        opaque = partial(parse, wire.OpaqueRecordList, text)
+        if max(len(batch), len(text)) <= QUICK_BYTES:
+            records = parse(wire.MergedRecordList, text)
+    merged.ClearField("body")
+    refuse_unknown(merged, "of the batch", len(batch))
+    whole = batch if text is None else text
+    if max(len(batch), len(whole)) <= QUICK_BYTES and _is_quick(records.records, count):
+        for _ in check.add(whole, records, opaque, count):
+            pass
+        parts = [opaque]
+    else:
+        del records
+        yield 0
+        if text is None:
+            _, text = yield from _walking(envelope_and_records(memoryview(batch)))
+        parts = []
+        for run in (yield from _counted_runs(text, count)):
+            parts.append(partial(parse, wire.OpaqueRecordList, run.text))
+            records = parse(wire.MergedRecordList, run.text)
+            yield from check.add(run.text, records, parts[-1], run.record_count)
+    if append.features & SCHEDULED:
+        append.columns = yield from _columns(parts, count)
+    return append, check.dedup_ids or ()
+
+
+def is_costly(batch: bytes | memoryview) -> bool:
+    """Returns whether a batch needs `check_size` before it is parsed. Raises BatchRefused."""
+    if len(batch) > QUICK_BYTES:
+        return True
+    return parse(wire.BatchSize, batch).uncompressed_bytes > QUICK_BYTES
+
+
+def check_size(batch: bytes | memoryview, bytes_max: int) -> Steps[None]:
+    """Raises BatchRefused unless a batch has so few fields that it can be parsed at once."""
+    yield 0
+    merged, text = yield from _opened(batch)
+    if merged.HasField("compressed"):
+        text = yield from _decompressed(merged, bytes_max)
+    headers = 0
+    for run in () if text is None else (yield from _counted_runs(text, merged.record_count)):
+        content = parse(wire.MergedRecordList, run.text).records
+        _refuse_repeated(content, run.record_count)
+        _check_header_count(headers := headers + len(content.headers))
+        yield _step_us(run.text)
+
+
+def _opened(
+    batch: bytes | memoryview,
+) -> Steps[tuple[wire.MergedRecordBatch, bytes | memoryview | None]]:
+    """Parses a batch. The records of a large one are left out, and returned in encoded form."""
+    if len(batch) <= QUICK_BYTES:
+        return parse(wire.MergedRecordBatch, batch), None
+    yield 0
+    envelope, text = yield from _walking(envelope_and_records(memoryview(batch)))
+    return parse(wire.MergedRecordBatch, envelope), text
+
+
+def _decompressed(merged: wire.MergedRecordBatch, bytes_max: int) -> Steps[bytes]:
+    if is_large := merged.uncompressed_bytes > QUICK_BYTES:
+        yield 0  # The caller may let large batches take turns, before their memory is taken.
+    text = decompress(merged.compressed, merged.uncompressed_bytes, bytes_max)
+    if is_large:
+        yield _step_us(text)
+    return text
+
+
+def _counted_runs(text: bytes | memoryview, record_count: int) -> Steps[list[Run]]:
+    runs = yield from _walking(runs_of(memoryview(text)))
+    _check_count(record_count, sum(run.record_count for run in runs))
+    return runs
+
+
+def _walking(steps: Steps[T]) -> Steps[T]:
+    try:
+        return (yield from steps)
+    except DecodeError as error:
+        raise _malformed(f"cannot be parsed: {error}") from error
+
+
+def _is_quick(content: wire.MergedRecords, record_count: int) -> bool:
+    """Plain records cost next to nothing, but headers and most other fields 1 µs or more each."""
+    fields = len(content.headers)
+    if record_count > _QUICK_FIELDS_MAX // 16:
+        fields += 2 * sum(len(getattr(content, name)) for name in _ONCE_A_RECORD[1:])
+        if any(getattr(content, name) for name, _, _ in _SCHEDULE) or content.dedup_id:
+            fields += record_count
+    return fields <= _QUICK_FIELDS_MAX
+
+
+def _step_us(text: bytes | memoryview) -> int:
+    return 500 + len(text) // 1_000
+
+
+@dataclass(slots=True)
+class _RecordCheck:
+    """Checks the records of a batch run by run, and notes in `append` what they have."""
+
+    append: Append
+    limits: BatchLimits
+    allows_protocol_data: bool
+    dedup_ids: list[bytes] = field(default_factory=list)
+    count: int = 0
+    header_count: int = 0
+    record_bytes: int = 0
+
+    def add(
+        self, text: bytes | memoryview, records: wire.MergedRecordList, opaque: Opaque, count: int
+    ) -> Iterator[int]:
+        """Takes the next `count` records, merged and apart, and what they were parsed from."""
+        content = records.records
+        records.ClearField("records")
+        refuse_unknown(records, "of the record list", len(text))
+        yield _step_us(text)
+        self._check_records(opaque, count, len(text))
+        if len(text) > UNKNOWN_BYTES_MAX:
+            _refuse_repeated(content, count)
+        timestamps = content.timestamp_ms[:]
+        content.ClearField("timestamp_ms")  # what plain records have is not measured below
+        content.ClearField("key")
+        content.ClearField("value")
+        has_protocol_data = any(content.protocol_data)
+        if has_protocol_data and not self.allows_protocol_data:
+            problem = "protocol_data needs machine version 7 on all nodes"
+            raise _not_enabled("protocol_data", problem)
+        content.ClearField("protocol_data")
+        dedup_ids: Sequence[bytes] = ()
+        if content.ByteSize():  # Plain records have nothing else.
+            yield _step_us(text)
+            refuse_unknown(content, "of a record", len(text))
+            yield _step_us(text)
+            if content.headers and self.limits.checks_headers:
+                self.header_count += len(content.headers)
+                _check_header_count(self.header_count)
+                yield from _check_headers(content, opaque, text)
+            dedup_ids = self._check_features(content, opaque, has_protocol_data)
+        if dedup_ids or self.dedup_ids:
+            self.dedup_ids += [b""] * (self.count - len(self.dedup_ids))
+            self.dedup_ids += dedup_ids or [b""] * count
+        self.count += count
+        if timestamps:
+            self._note_created(timestamps, count)
+
+    def _check_records(self, opaque: Opaque, count: int, text_bytes: int) -> None:
+        """`text_bytes` bounds the size of the records from above: mostly that is enough."""
+        limits, records = self.limits, opaque().records
+        _check_count(count, len(records))
+        if limits.requires_keys:
+            _check_keys(opaque, self.count)
+        if count and (text_bytes > limits.record_bytes_max or count < self.append.record_count):
+            sizes = list(map(len, records))
+            if max(sizes) > limits.record_bytes_max:
+                raise BatchRefused(
+                    Reason.RECORD_TOO_LARGE,
+                    f"a record has {max(sizes)} bytes, {limits.record_bytes_max} are allowed",
+                )
+            self.record_bytes += sum(sizes)
+            is_last = self.count + count == self.append.record_count
+            if is_last and self.record_bytes > limits.batch_bytes_max:
+                sized = f"{self.record_bytes} bytes, {limits.batch_bytes_max} are allowed"
+                raise BatchRefused(Reason.BATCH_TOO_LARGE, f"the batch has {sized}")
+
+    def _check_features(
+        self, content: wire.MergedRecords, opaque: Opaque, has_protocol_data: bool
+    ) -> Sequence[bytes]:
+        """Returns the dedup ids, if any record has one."""
+        append, limits = self.append, self.limits
+        if any(content.subject):
+            _check_text(content.subject, SUBJECT_BYTES_MAX, "subject")
+            append.features |= _required("subject", limits)
+        if has_ids := any(content.dedup_id):
+            _check_text(content.dedup_id, DEDUP_ID_BYTES_MAX, "dedup_id")
+            append.features |= _required("dedup_id", limits)
+        is_adapted = has_protocol_data or not limits.checks_headers
+        append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
+        return _dedup_ids(opaque) if has_ids else ()
+
+    def _note_created(self, timestamps: list[int], count: int) -> None:
+        append = self.append
+        if append.created_count:
+            timestamps += append.created_min_ms, append.created_max_ms
+            append.created_count += min(len(timestamps) - 2, count)
+        else:
+            append.created_count = min(len(timestamps), count)
+        # Producers' clocks mostly rise, and sorting what is sorted costs a third of min and max.
+        timestamps.sort()
+        append.created_min_ms, append.created_max_ms = timestamps[0], timestamps[-1]
+        if timestamps[0] < 0 or timestamps[-1] > NUMBER_MAX:
+            raise _malformed(f"timestamp_ms from {timestamps[0]} to {timestamps[-1]}")
+
+
+def _schedule_features(
+    content: wire.MergedRecords, limits: BatchLimits, *, is_adapted: bool
+) -> int:
+    """Checks priorities, delays and TTLs. Records of protocol adapters have more priorities."""
+    features = 0
+    for name, feature, greatest in _SCHEDULE:
+        if any(values := getattr(content, name)):
+            features |= _required(feature, limits)
+            most = ADAPTED_PRIORITY_MAX if is_adapted and name == "priority" else greatest
+            if not 0 <= min(values) <= max(values) <= most:
+                raise _malformed(f"{name} is not within 0 to {most}")
+    return features
+
+
+def decompress(compressed: bytes, uncompressed_bytes: int, bytes_max: int) -> bytes:
+    """The RecordList in a compressed body, whose records have at most `bytes_max` together. Never
+    allocates more than was announced, and that is checked first. Raises BatchRefused."""
+    if uncompressed_bytes > bytes_max + _FRAMING_BYTES_MAX:
+        raise BatchRefused(
+            Reason.BATCH_TOO_LARGE,
+            f"the batch has {uncompressed_bytes} bytes decompressed, {bytes_max} are allowed",
+        )
+    try:
+        # A frame that tells its size is decompressed to that size, whatever max_output_size says.
+        told = zstandard.frame_content_size(compressed)
+        if told not in (-1, uncompressed_bytes):
+            raise _malformed(f"uncompressed_bytes is {uncompressed_bytes}, the frame says {told}")
+        body = zstandard.ZstdDecompressor(max_window_size=_WINDOW_BYTES_MAX).decompress(
+            compressed, max_output_size=uncompressed_bytes, allow_extra_data=False
+        )
+    except zstandard.ZstdError as error:
+        raise _malformed(f"cannot decompress: {error}") from error
+    if len(body) != uncompressed_bytes:
+        raise _malformed(f"uncompressed_bytes is {uncompressed_bytes}, the body has {len(body)}")
+    return body
+
+
+def check_layout(batch: wire.MergedRecordBatch | wire.OpaqueRecordBatch) -> None:
+    """Checks the codec and the columns of a produced batch. Raises BatchRefused."""
+    if batch.HasField("compressed"):
+        if batch.codec != CODEC_ZSTD:
+            raise _not_enabled(f"codec_{batch.codec}", f"codec {batch.codec} is not known")
+    elif batch.codec or batch.uncompressed_bytes:
+        raise _malformed("codec or uncompressed_bytes without compressed")
+    if len(batch.key_hashes) not in (0, batch.record_count):
+        raise _malformed(f"{len(batch.key_hashes)} key_hashes for {batch.record_count} records")
+    if batch.offset_deltas:
+        raise _malformed("offset_deltas are set by nodes only")
+
+
+def parse(kind: type[M], data: bytes | memoryview) -> M:
+    """Raises BatchRefused."""
+    try:
+        return kind.FromString(data)  # type: ignore[arg-type] # its stub knows no other buffers
+    except DecodeError as error:
+        raise _malformed(f"cannot be parsed: {error}") from error
+
+
+def _malformed(message: str) -> BatchRefused:
+    return BatchRefused(Reason.MALFORMED_BATCH, message)
+
+
+def _not_enabled(feature: str, message: str) -> BatchRefused:
+    return BatchRefused(Reason.FEATURE_NOT_ENABLED, message, feature=feature)
+
+
+def _required(feature: str, limits: BatchLimits) -> int:
+    """The feature's bit, if the topic has it."""
+    bit = FEATURES[feature]
+    if not limits.features & bit:
+        raise _not_enabled(feature, f"{feature} is not enabled for this topic")
+    return bit
+
+
+def _check_envelope(
+    batch: wire.MergedRecordBatch, limits: BatchLimits, *, has_producer: bool
+) -> int:
+    """Everything but the records. Returns the features that the envelope declares or shows."""
+    if batch.format != 0:
+        raise _not_enabled(f"format_{batch.format}", f"batch format {batch.format} is not known")
+    features = batch.features
+    for bit in range(features.bit_length()):
+        if features >> bit & 1 and not limits.features >> bit & 1:
+            name = next((n for n, value in FEATURES.items() if value == 1 << bit), f"bit_{bit}")
+            raise _not_enabled(name, f"{name} is not enabled for this topic")
+    body = batch.WhichOneof("body")
+    if body is None or batch.record_count == 0:
+        raise BatchRefused(Reason.EMPTY_BATCH, "the batch holds no record")
+    if batch.record_count > RECORDS_MAX:
+        raise BatchRefused(
+            Reason.BATCH_TOO_LARGE,
+            f"{batch.record_count} records in a batch, {RECORDS_MAX} are allowed",
+        )
+    if body == "compressed":
+        features |= _required("compression", limits)
+    check_layout(batch)
+    if batch.producer_state:
+        features |= _required("producer_state", limits)
+        if len(batch.producer_state) > PRODUCER_STATE_BYTES_MAX:
+            raise _malformed(f"producer_state has {len(batch.producer_state)} bytes")
+        if not has_producer:
+            raise BatchRefused(Reason.BAD_REQUEST, "producer_state without producer identity")
+    return features
+
+
+def refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
+    """What this node does not know it must not store as if it did. `text_bytes`: of what the
+    message was parsed from. The library takes 1 µs and 100 bytes for each unknown field, of which
+    there may be millions. So how much is unknown is found out first, from the size without it."""
+    if text_bytes > UNKNOWN_BYTES_MAX:
+        data = message.SerializeToString()
+        if len(data) > UNKNOWN_BYTES_MAX:
+            message.DiscardUnknownFields()
+            unknown_bytes = len(data) - message.ByteSize()
+            if unknown_bytes > UNKNOWN_BYTES_MAX:
+                raise _malformed(
+                    f"{unknown_bytes} bytes are in fields {where} that this node does not know,"
+                    f" {UNKNOWN_BYTES_MAX} are allowed: what was sent is no RecordBatch, or of a"
+                    " newer version"
+                )
+            if unknown_bytes:
+                message.ParseFromString(data)
+    unknown = UnknownFieldSet(message)
+    for place in range(len(unknown)):
+        found = unknown[place]
+        if not found.data:
+            continue  # some encoders write out what is zero or empty: the same as absent
+        number = found.field_number
+        raise _not_enabled(f"field_{number}", f"field {number} {where} is not supported")
+
+
+def _refuse_repeated(content: wire.MergedRecords, record_count: int) -> None:
+    """A parser takes the last of a field that comes more than once. No encoder writes that, and in
+    a large batch it could be a million times."""
+    for name in _ONCE_A_RECORD:
+        if len(getattr(content, name)) > record_count:
+            raise _malformed(f"a record has more than one {name}")
+
+
+def _opaque_records(batch: bytes | memoryview) -> wire.OpaqueRecordList:
+    return parse(wire.OpaqueRecordBatch, batch).records
+
+
+def _check_count(stated: int, found: int) -> None:
+    if found != stated:
+        raise _malformed(f"record_count is {stated}, there are {found}")
+
+
+def _check_header_count(count: int) -> None:
+    if count > HEADERS_PER_BATCH_MAX:
+        raise BatchRefused(
+            Reason.BATCH_TOO_LARGE,
+            f"the batch has {count} headers or more, {HEADERS_PER_BATCH_MAX} are allowed:"
+            " send fewer records at a time",
+        )
+
+
+def _check_keys(opaque: Opaque, first_place: int) -> None:
+    records = parse(records_pb2.RecordList, opaque().SerializeToString()).records
+    for place, record in enumerate(records, first_place):
+        if not record.HasField("key"):
+            raise _malformed(f"record {place} has no key, which a compacted topic requires")
+
+
+def _check_headers(
+    content: wire.MergedRecords, opaque: Opaque, text: bytes | memoryview
+) -> Steps[None]:
+    """Of all records at once. They are written anew first: then each header has one name or none,
+    and one with two cannot make up for one without. To ask each in Python takes twice as long."""
+    count = len(content.headers)
+    if count > HEADERS_MAX:
+        for record in opaque().records:
+            if len(record) > HEADERS_MAX * _HEADER_BYTES_MIN:
+                found = len(parse(wire.MergedRecords, record).headers)
+                if found > HEADERS_MAX:
+                    raise _malformed(f"a record has {found} headers, {HEADERS_MAX} are allowed")
+    single = parse(wire.SingleHeaders, content.SerializeToString())
+    yield _step_us(text)
+    data = single.SerializeToString()
+    merged = parse(wire.MergedHeaderList, data).headers
+    merged.ClearField("value")
+    refuse_unknown(merged, "of a header", len(data))
+    yield _step_us(text) + count
+    names = merged.name[:]
+    if len(names) != count:
+        raise _malformed("a header has no name: give it one, or leave it out")
+    _check_text(names, HEADER_NAME_BYTES_MAX, "header name")
+    if max(merged.type, default=0) > _HEADER_TYPE_MAX:
+        raise _not_enabled(f"header_type_{max(merged.type)}", "a header's type is not known")
+    if len(text) > QUICK_BYTES or RESERVED_PREFIX.encode() in bytes(text):
+        for name in names:
+            if name.startswith(RESERVED_PREFIX):
+                raise _malformed(
+                    f"header {name[:HEADER_NAME_BYTES_MAX]} is reserved for the broker"
+                )
+
+
+# Of a batch in which one has a priority, a delay or a time to live: 0.5 µs for each.
+SCHEDULED_RECORDS_MAX = 50_000
+_ZEROS = wire.Schedule(**{name: 0 for name, _, _ in _SCHEDULE}).SerializeToString()
+
+
+def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
+    """When each record is to be delivered, 0 where it does not say. Parses none by itself, which
+    would take 3 µs: see wire.Schedule."""
+    if count > SCHEDULED_RECORDS_MAX:
+        raise BatchRefused(
+            Reason.BATCH_TOO_LARGE,
+            f"{count} records in a batch with priorities, delays or times to live,"
+            f" {SCHEDULED_RECORDS_MAX} are allowed: send smaller batches",
+        )
+    listed = wire.MergedRecordList()
+    for opaque in parts:
+        # The merged view also accepts packed lists and both members of a oneof. A round trip
+        # through the public message leaves what a consumer sees, which is one value per column.
+        public = parse(records_pb2.RecordList, opaque().SerializeToString())
+        public.DiscardUnknownFields()
+        records = parse(wire.OpaqueRecordList, public.SerializeToString()).records
+        padded = wire.OpaqueRecordList(records=[_ZEROS + record for record in records])
+        schedules = parse(wire.ScheduleList, padded.SerializeToString())
+        schedules.DiscardUnknownFields()  # The keys and values need not be copied again.
+        listed.MergeFromString(schedules.SerializeToString())
+        if len(parts) > 1:
+            yield 3 * len(records)
+    merged = listed.records
+    columns = command.Columns()
+    if any(merged.priority):
+        columns.priorities = bytes(merged.priority)
+    for name, _, _ in _SCHEDULE[1:]:
+        values = getattr(merged, name)
+        if any(values):
+            getattr(columns, name).extend(values)
+    return columns.SerializeToString()
+
+
+def _check_text(values: Sequence[str], bytes_max: int, what: str) -> None:
+    # A character has at most four bytes, so short texts need not be encoded to be measured.
+    if max(map(len, values)) * 4 > bytes_max:
+        longest = max(len(value.encode()) for value in values)
+        if longest > bytes_max:
+            raise _malformed(f"a {what} has {longest} bytes, {bytes_max} are allowed")
+
+
+def _dedup_ids(opaque: Opaque) -> list[bytes]:
+    records = parse(records_pb2.RecordList, opaque().SerializeToString()).records
+    return [record.dedup_id.encode() for record in records]

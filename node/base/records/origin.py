@@ -1,0 +1,28 @@
+"""Keeps in a record the name of the exchange that it was published to."""
+
+from __future__ import annotations
+
+from node.base.records.headers import remove_headers
+from quorumq.v1.records_pb2 import HEADER_TYPE_STRING, Header, Record
+
+# A record without this header came through the default exchange, or through none.
+EXCHANGE_HEADER = "x-quorumq-exchange"
+
+
+def exchange_of(record: Record) -> str:
+    for header in reversed(record.headers):
+        if header.name == EXCHANGE_HEADER:
+            return header.value.decode(errors="replace")
+    return ""
+
+
+def remove_exchange(record: Record) -> None:
+    remove_headers(record, lambda name: name == EXCHANGE_HEADER)
+
+
+def exchange_field(exchange: str) -> bytes:
+    """Returns the bytes that add the header when they are appended to a serialized record."""
+    if not exchange:
+        return b""
+    header = Header(name=EXCHANGE_HEADER, value=exchange.encode(), type=HEADER_TYPE_STRING)
+    return Record(headers=[header]).SerializeToString()

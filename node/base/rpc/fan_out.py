@@ -1,0 +1,49 @@
+"""The same question to many partitions, a bounded number at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import TypeVar
+
+from cluster.tasks import TaskGroup
+from node.base.rpc.errors import RequestRefused
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+AT_ONCE_MAX = 32
+
+
+async def ask_all(
+    items: Sequence[T],
+    ask: Callable[[T], Awaitable[R]],
+    *,
+    comes_last: Callable[[T], bool] = lambda _item: False,
+) -> list[R | RequestRefused]:
+    """One answer an item, in order. A refusal is an answer too; other errors are raised.
+    `comes_last`: who may take all the time there is, so that the others have their answers."""
+    answers: list[R | RequestRefused | None] = [None] * len(items)
+    numbered = iter(sorted(enumerate(items), key=lambda pair: comes_last(pair[1])))
+
+    async def work(numbered: Iterator[tuple[int, T]]) -> None:
+        for number, item in numbered:  # shared by all workers
+            try:
+                answers[number] = await ask(item)
+            except RequestRefused as refused:
+                answers[number] = refused
+
+    async with TaskGroup("ask-all") as tasks:
+        for number in range(1, min(AT_ONCE_MAX, len(items))):
+            tasks.start(work(numbered), name=str(number))
+        await work(numbered)  # mostly there is one item, and a task costs more than it does
+    return [answer for answer in answers if answer is not None]
+
+
+async def ask_each(items: Sequence[T], ask: Callable[[T], Awaitable[R]]) -> list[R]:
+    """The same where all have to answer. Raises the first refusal, once everybody was asked."""
+    answers: list[R] = []
+    for answer in await ask_all(items, ask):
+        if isinstance(answer, RequestRefused):
+            raise answer
+        answers.append(answer)
+    return answers

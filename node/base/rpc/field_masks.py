@@ -1,0 +1,60 @@
+"""Settings in requests: which fields are meant, and none that this node does not know."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from google.protobuf.field_mask_pb2 import FieldMask
+from google.protobuf.message import Message
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from node.base.rpc.errors import RequestRefused, bad_request
+
+M = TypeVar("M", bound=Message)
+
+
+def refuse_unknown_fields(message: Message, field: str) -> None:
+    """A setting of a newer contract must not be ignored. Raises RequestRefused
+    FEATURE_NOT_ENABLED."""
+    fields = UnknownFieldSet(message)
+    unknown = [fields[i].field_number for i in range(len(fields))]
+    if unknown:
+        raise RequestRefused(
+            "FEATURE_NOT_ENABLED",
+            f"field {unknown[0]} of {message.DESCRIPTOR.name} is not known to this node",
+            feature=f"{field}.{unknown[0]}",
+        )
+
+
+def merged(old: M, new: M, mask: FieldMask | None) -> M:
+    """`old` with the masked fields of `new`; one that is masked but absent becomes absent. `mask`
+    None or empty: the fields present in `new`. Raises RequestRefused BAD_REQUEST for an unknown
+    path."""
+    result = type(old)()
+    result.CopyFrom(old)
+    paths = list(mask.paths) if mask is not None else []
+    for path in paths:
+        if path not in old.DESCRIPTOR.fields_by_name:
+            raise bad_request("update_mask", f"{path!r} is no field of {old.DESCRIPTOR.name}")
+    for name in paths or [field.name for field, _ in new.ListFields()]:
+        result.ClearField(name)
+        if new.HasField(name):
+            result.MergeFrom(type(old)(**{name: getattr(new, name)}))
+    return result
+
+
+def refuse_others(what: str, *, asked: M, there: M) -> None:
+    """Raises RequestRefused ALREADY_EXISTS, which names the settings, unless all are the same."""
+    wrong = [
+        (f"config.{field.name}", f"is {_shown(there, field.name)}, not {_shown(asked, field.name)}")
+        for field in asked.DESCRIPTOR.fields
+        if getattr(asked, field.name) != getattr(there, field.name)
+    ]
+    if wrong:
+        fields = ", ".join(f"{field.removeprefix('config.')} {how}" for field, how in wrong)
+        raise RequestRefused("ALREADY_EXISTS", f"{what}: {fields}", violations=wrong)
+
+
+def _shown(message: Message, name: str) -> str:
+    value, kind = getattr(message, name), message.DESCRIPTOR.fields_by_name[name].enum_type
+    return kind.values_by_number[value].name if kind is not None else repr(value)

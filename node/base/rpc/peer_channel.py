@@ -1,0 +1,288 @@
+"""A Channel to another node's services, and how such calls are served. All streams between two
+nodes share a connection (cluster/multiplexer.py).
+
+Only what nodes send on to each other goes here; clients are served over gRPC (protocols/grpc).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import aclosing
+from typing import Any, Generic, Self
+
+import grpc
+from google.protobuf.message import DecodeError
+from google.rpc import status_pb2  # type: ignore[import-untyped]
+
+from cluster.interfaces import PeerError
+from cluster.multiplexer import SharedStream
+from cluster.transport import TcpTransport
+from node.base.rpc.call import Handler, StatusOf
+from quorumq.channel import CallFailed, Channel, Kind, Method, Q, R, RequestStream, ResponseStream
+
+NodeChannels = Callable[[int], Channel]  # by node id
+
+# Streams that other nodes open here: one for each that sends on what is produced, and one for each
+# Read of a client there that needs partitions from here. More are refused.
+STREAMS_MAX = 10_000
+
+# Kinds of messages: there, and back.
+_METHOD, _REQUEST, _NO_MORE_REQUESTS = 0, 1, 2
+_RESPONSE, _NO_MORE_RESPONSES, _FAILED = 3, 4, 5
+_DETAILS = "grpc-status-details-bin"
+_CODES = {code.value[0]: code for code in grpc.StatusCode}
+
+
+class SharedChannels:
+    """One to each node, made when it is first needed. It is a NodeChannels itself."""
+
+    def __init__(self, new_channel: NodeChannels) -> None:
+        self._new_channel = new_channel
+        self._channels: dict[int, Channel] = {}  # by node id
+
+    def __call__(self, node_id: int) -> Channel:
+        channel = self._channels.get(node_id)
+        if channel is None:
+            channel = self._channels[node_id] = self._new_channel(node_id)
+        return channel
+
+    async def close(self) -> None:
+        while self._channels:
+            _, channel = self._channels.popitem()
+            await channel.close()
+
+
+class PeerChannel:
+    """quorumq.channel.Channel; streams only."""
+
+    def __init__(self, transport: TcpTransport, node_id: int) -> None:
+        self._transport = transport
+        self._node_id = node_id
+        self._streams: dict[PeerStream[Any, Any], None] = {}
+
+    @property
+    def endpoint(self) -> str:
+        return f"node {self._node_id}"
+
+    async def ready(self, timeout_s: float) -> None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._transport.services(self._node_id)
+        except PeerError as error:
+            raise _failure(error) from None
+        except TimeoutError:
+            raise _failure(PeerError("TIMEOUT", f"{self.endpoint} does not answer")) from None
+
+    async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+        raise NotImplementedError("small requests between nodes are peers' calls")
+
+    def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
+        return self._stream(method, request)
+
+    def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
+        return self._stream(method, None)
+
+    def _stream(self, method: Method[Q, R], request: Q | None) -> PeerStream[Q, R]:
+        stream = PeerStream(self._transport, self._node_id, method, request, self._ended)
+        self._streams[stream] = None
+        return stream
+
+    async def close(self) -> None:
+        for stream in list(self._streams):
+            stream.cancel()
+
+    def _ended(self, stream: PeerStream[Any, Any]) -> None:
+        self._streams.pop(stream, None)
+
+
+class PeerStream(Generic[Q, R]):
+    """One writer and one reader at a time. Begins when it is first used. `ended` is told when it is
+    over."""
+
+    def __init__(
+        self,
+        transport: TcpTransport,
+        node_id: int,
+        method: Method[Q, R],
+        request: Q | None,
+        ended: Callable[[PeerStream[Any, Any]], None],
+    ) -> None:
+        self._transport = transport
+        self._node_id = node_id
+        self._method = method
+        self._request = request  # of a server stream
+        self._ended = ended
+        self._shared: SharedStream | None = None
+        self._opening = asyncio.Lock()
+        self._cancelled = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> R:
+        shared = self._shared or await self._open()
+        try:
+            kind, data = await shared.receive()
+            if kind == _RESPONSE:
+                return self._method.decode_response(data)
+        except ConnectionError as error:
+            raise self._broken(str(error)) from None
+        except DecodeError as error:
+            self._end()
+            raise CallFailed(grpc.StatusCode.INTERNAL, f"no response: {error}") from None
+        self._end()
+        if kind == _NO_MORE_RESPONSES:
+            raise StopAsyncIteration
+        raise _decode_status(data)
+
+    async def write(self, request: Q) -> None:
+        shared = self._shared or await self._open()
+        shared.send(_REQUEST, self._method.encode_request(request))
+        try:
+            await shared.drained()
+        except ConnectionError as error:
+            raise self._broken(str(error)) from None
+
+    async def done_writing(self) -> None:
+        shared = self._shared or await self._open()
+        shared.send(_NO_MORE_REQUESTS, b"")
+
+    def cancel(self) -> None:
+        self._cancelled = True
+        self._end()
+
+    async def _open(self) -> SharedStream:
+        """Raises CallFailed."""
+        async with self._opening:
+            if self._shared is None:
+                try:
+                    services = await self._transport.services(self._node_id)
+                except PeerError as error:
+                    self._end()
+                    raise _failure(error) from None
+                if self._cancelled:
+                    raise self._broken("cancelled")
+                self._shared = services.open()
+                self._shared.send(_METHOD, self._method.path.encode())
+                if self._request is not None:
+                    self._shared.send(_REQUEST, self._method.encode_request(self._request))
+            return self._shared
+
+    def _end(self) -> None:
+        self._ended(self)
+        if self._shared is not None:
+            self._shared.close()
+
+    def _broken(self, why: str) -> CallFailed:
+        self._end()
+        if self._cancelled:
+            return CallFailed(grpc.StatusCode.CANCELLED, "the stream was cancelled")
+        return CallFailed(grpc.StatusCode.UNAVAILABLE, f"node {self._node_id}: {why}")
+
+
+class PeerServices:
+    """What cluster.peer_server.PeerServer calls for each stream that another node opens."""
+
+    def __init__(self, handlers: Mapping[str, Handler], *, status_of: StatusOf) -> None:
+        self._handlers = handlers
+        self._status_of = status_of
+        self._streams_now = 0
+
+    async def __call__(self, stream: SharedStream) -> None:
+        self._streams_now += 1
+        try:
+            stream.send(*await self._served(stream))
+            await stream.drained()  # so that closing drops nothing
+        except ConnectionError:
+            pass  # the caller is gone
+        finally:
+            self._streams_now -= 1
+            stream.close()
+
+    async def _served(self, stream: SharedStream) -> tuple[int, bytes]:
+        """How it ends: a kind and what belongs to it. Raises ConnectionError."""
+        try:
+            await self._serve(stream)
+        except ConnectionError:
+            raise
+        except PeerError as error:
+            return _FAILED, _encode_status(_failure(error))
+        except Exception as error:  # becomes the stream's end; bugs are logged by status_of
+            return _FAILED, _encode_status(self._status_of(error))
+        return _NO_MORE_RESPONSES, b""
+
+    async def _serve(self, stream: SharedStream) -> None:
+        if self._streams_now > STREAMS_MAX:
+            raise PeerError("RESOURCE_EXHAUSTED", f"{STREAMS_MAX} streams are served already")
+        _, path = await stream.receive()
+        handler = self._handlers.get(path.decode(errors="replace"))
+        if handler is None or handler.method.kind is Kind.UNARY:
+            raise PeerError("UNIMPLEMENTED", f"no stream {path!r}")
+        call = PeerCall(stream, handler.method)
+        requests = _requests(stream, handler.method)
+        if handler.method.kind is Kind.BIDI_STREAM:
+            await handler.function(requests, call)
+            return
+        async for request in requests:
+            async with aclosing(handler.function(request, call)) as responses:
+                async for response in responses:
+                    await call.write(response)
+                    del response  # a stream that is idle would keep it
+            break
+
+
+class PeerCall:
+    """Represents a stream that another node has opened. It has no deadline."""
+
+    def __init__(self, stream: SharedStream, method: Method[Any, Any]) -> None:
+        self._stream = stream
+        self._method = method
+
+    def time_remaining(self) -> float | None:
+        return None
+
+    async def write(self, response: Any) -> None:
+        self._stream.send(_RESPONSE, self._method.encode_response(response))
+        await self._stream.drained()
+
+
+async def _requests(stream: SharedStream, method: Method[Any, Any]) -> AsyncIterator[Any]:
+    while True:
+        kind, data = await stream.receive()
+        if kind == _NO_MORE_REQUESTS:
+            return
+        if kind != _REQUEST:
+            raise PeerError("CORRUPT", f"a message of kind {kind} where requests come")
+        try:
+            request = method.decode_request(data)
+        except DecodeError as error:
+            raise PeerError("CORRUPT", f"no {method.path} request: {error}") from error
+        yield request
+
+
+def _encode_status(failure: CallFailed) -> bytes:
+    for name, value in failure.trailers:
+        if name == _DETAILS and isinstance(value, bytes):
+            return value
+    status = status_pb2.Status(code=failure.code.value[0], message=failure.details)
+    encoded: bytes = status.SerializeToString()
+    return encoded
+
+
+def _decode_status(encoded: bytes) -> CallFailed:
+    try:
+        status = status_pb2.Status.FromString(encoded)
+    except DecodeError as error:
+        return CallFailed(grpc.StatusCode.INTERNAL, f"no status: {error}")
+    code = _CODES.get(status.code, grpc.StatusCode.UNKNOWN)
+    return CallFailed(code, status.message, ((_DETAILS, encoded),))
+
+
+def _failure(error: PeerError) -> CallFailed:
+    """The peer's word as the status that gRPC would have."""
+    if error.code in grpc.StatusCode.__members__:
+        return CallFailed(grpc.StatusCode[error.code], error.message)
+    if error.code in ("UNREACHABLE", "NOT_FOUND", "CLOSED", "TIMEOUT"):
+        return CallFailed(grpc.StatusCode.UNAVAILABLE, str(error))
+    return CallFailed(grpc.StatusCode.INTERNAL, str(error))

@@ -1,0 +1,75 @@
+"""A produce request as it arrived: the batch is a slice of the bytes received, never a copy.
+
+The protobuf library copies a batch twice, into the message and out of it. Of a large one that costs
+more than all else that a node does with it, and its size in memory until the call ends. So large
+requests are taken apart here, and the library parses what is left; small ones it parses whole.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from node.base.records.wire_fields import fields_of
+from node.v1 import forward_pb2 as forward
+from node.v1 import wire_pb2 as wire
+
+_SLICED_BYTES_MIN = 32 << 10
+# Beside the batch of a large request. It has no ten fields, and a name is its longest one. A loop
+# over the millions that fit into a message would hold up everything else on the node.
+_FIELDS_MAX = 64
+_REST_BYTES_MAX = _SLICED_BYTES_MIN
+_BATCH = 4  # field of ProduceRequest
+_PRODUCE = 1  # field of ProduceStreamRequest and ForwardedProduce
+
+
+class ReceivedProduce(NamedTuple):
+    """`request` has no batch. `batch`: None = it had none. `leader_term`: see ForwardedProduce."""
+
+    request: wire.ProduceRequest
+    batch: bytes | memoryview | None
+    leader_term: int = 0
+
+
+def received_call(data: bytes) -> ReceivedProduce:
+    """Of a unary call. Raises DecodeError."""
+    if len(data) < _SLICED_BYTES_MIN:
+        request = wire.ProduceRequest.FromString(data)
+        return ReceivedProduce(request, request.batch if request.HasField("batch") else None)
+    return _sliced(memoryview(data))
+
+
+def received_message(data: bytes) -> ReceivedProduce:
+    """Of a stream, a client's or another node's. Raises DecodeError."""
+    if len(data) < _SLICED_BYTES_MIN:
+        message = forward.ForwardedProduce.FromString(data)
+        request = message.produce
+        batch = request.batch if request.HasField("batch") else None
+        return ReceivedProduce(request, batch, message.leader_term)
+    produce, rest = _without(memoryview(data), _PRODUCE)
+    return _sliced(produce, forward.ForwardedProduce.FromString(rest).leader_term)
+
+
+def _sliced(data: memoryview, leader_term: int = 0) -> ReceivedProduce:
+    batch, rest = _without(data, _BATCH)
+    return ReceivedProduce(wire.ProduceRequest.FromString(rest), batch, leader_term)
+
+
+def _without(data: memoryview, wanted: int) -> tuple[memoryview, bytes]:
+    """The message field of that number, empty if it is absent, and all others."""
+    found, rest, rest_bytes = memoryview(b""), [], 0
+    for number, begin, value, end in fields_of(data):
+        if number != wanted:
+            rest.append(data[begin:end])
+            rest_bytes += end - begin
+            if len(rest) > _FIELDS_MAX or rest_bytes > _REST_BYTES_MAX:
+                raise DecodeError(
+                    f"more than {_FIELDS_MAX} fields or {_REST_BYTES_MAX} bytes beside field"
+                    f" {wanted}, this is no request to produce"
+                )
+        elif found:
+            raise DecodeError(f"field {wanted} comes twice")
+        else:
+            found = data[value:end]
+    return found, b"".join(rest)

@@ -1,0 +1,1 @@
+"""Implements the commands that show and end what clients are doing."""

@@ -1,0 +1,244 @@
+"""`quorumq connection`: the connections of clients, over all protocols and nodes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_queue
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import listed_namespace_option
+from node.cli.framework.output import Output, as_dict, shown_bytes, shown_name
+from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from quorumq import Client
+from quorumq.errors import FeatureNotEnabled, NotFound, QuorumqError
+from quorumq.v1 import connections_pb2 as pb
+
+TABLE_ROWS = 200
+_IDENTITY_COLUMNS = (("connection", "connection_id"), ("address", "address"), ("user", "user"))
+_COLUMNS = (
+    *_IDENTITY_COLUMNS,
+    ("protocol", "protocol"),
+    ("client", "client"),
+    ("state", "state"),
+    ("consumes", "sources"),
+    ("held", "held_messages"),
+    ("in/s", "published"),
+    ("out/s", "delivered"),
+)
+_CONSUMER_COLUMNS = (
+    ("consumer", "name"),
+    ("kind", "kind"),
+    ("consumes", "source"),
+    ("prefetch", "prefetch"),
+    ("held", "held_messages"),
+)
+_CHANNEL_COLUMNS = (
+    ("channel", "number"),
+    ("consumers", "consumer_count"),
+    ("prefetch", "consumer_prefetch"),
+    ("shared prefetch", "channel_prefetch"),
+    ("held", "held_messages"),
+    ("confirms", "is_confirming"),
+    ("transactions", "is_transactional"),
+)
+
+_with_filters = options(
+    click.option("--address", help="An IP address, ADDRESS:PORT, or a network such as 10.0.0.0/8."),
+    click.option("--of-user", "user", help="The user that has logged in."),
+    click.option(
+        "--protocol",
+        type=click.Choice(["amqp", "grpc", "http", "kafka", "openwire", "redis", "sqs", "stomp"]),
+        help="The protocol.",
+    ),
+    click.option("--node", "node_id", type=click.IntRange(1, (1 << 63) - 1), help="A node's id."),
+    listed_namespace_option,
+    click.option("--queue", shell_complete=complete_queue, help="A queue that it consumes."),
+    click.option("--topic", help="A topic that it consumes."),
+    click.option("--subscription", help="A subscription of --topic that it consumes."),
+    click.option("--group", help="A Kafka consumer group that it is a member of."),
+    click.option("--text", help="Text in its address, user, client name or consumers."),
+    click.option(
+        "--limit",
+        type=click.IntRange(0),
+        help=f"List at most this many; 0 lists all. Default: {TABLE_ROWS} in a table, all in JSON.",
+    ),
+)
+
+
+@click.group("connection", cls=CommandGroup)
+def command() -> None:
+    """List, describe and close the connections of clients."""
+
+
+@command.command("list")
+@_with_filters
+@click.option("--most-held-first", is_flag=True, help="Order by unsettled messages.")
+@click.pass_context
+def list_connections(ctx: click.Context, /, **given: Any) -> None:
+    """List the connections of all protocols and nodes.
+
+    HELD counts messages that were delivered and are not settled. IN/S and OUT/S are the messages
+    that the client publishes and receives per second.
+    """
+    output = Output(settings_of(ctx).output)
+    found = run(ctx, lambda client: client.admin.list_connections(**_arguments(output, given)))
+    row = _row if output.form == "table" else as_dict
+    output.items([row(one) for one in found.connections], _COLUMNS)
+    _warn_if_incomplete(len(found.connections), found)
+
+
+@command.command("consumers")
+@_with_filters
+@click.pass_context
+def list_consumers(ctx: click.Context, /, **given: Any) -> None:
+    """List consumers, each with its connection."""
+    output = Output(settings_of(ctx).output)
+    found = run(ctx, lambda client: client.admin.list_consumers(**_arguments(output, given)))
+    _show_consumers(output, found)
+    if not found.consumers and output.form == "table":
+        failures.warn("no consumer matches; names are not checked, so look for a misspelling")
+
+
+@command.command("describe")
+@click.argument("connection_id")
+@click.pass_context
+def describe(ctx: click.Context, connection_id: str) -> None:
+    """Show a connection with its channels and consumers."""
+    found = run(ctx, lambda client: client.admin.describe_connection(connection_id))
+    output, info = Output(settings_of(ctx).output), found.connection
+    if output.form != "table":
+        output.one(as_dict(found))
+        return
+    totals, rates = info.totals, info.rates
+    shown = {"connection_id": info.connection_id, "address": _address(info)} | as_dict(info)
+    for name in ("host", "port", "sources", "totals", "rates"):
+        del shown[name]
+    shown |= {
+        "published": f"{totals.published_messages:,} ({_rate(rates.published_messages)}/s)",
+        "delivered": f"{totals.delivered_messages:,} ({_rate(rates.delivered_messages)}/s)",
+        "received": _bytes_with_rate(totals.received_bytes, rates.received_bytes),
+        "sent": _bytes_with_rate(totals.sent_bytes, rates.sent_bytes),
+    }
+    output.one(shown)
+    if found.channels:
+        print()
+        output.items([as_dict(one) for one in found.channels], _CHANNEL_COLUMNS, title="Channels")
+    if found.consumers:
+        print()
+        columns = (*_CONSUMER_COLUMNS, *([("channel", "channel")] if found.channels else ()))
+        output.items([_consumer_row(one) for one in found.consumers], columns, title="Consumers")
+    if len(found.consumers) < info.consumer_count:
+        failures.warn(f"{len(found.consumers):,} of {info.consumer_count:,} consumers are shown")
+
+
+@command.command("close")
+@click.argument("connection_ids", nargs=-1, required=True, metavar="CONNECTION_ID...")
+@click.option("--reason", default="", help="Sent to the client if its protocol allows, and logged.")
+@yes_option
+@click.pass_context
+def close(ctx: click.Context, connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
+    """Disconnect clients, and return the messages that they hold to their queues.
+
+    Most clients connect again. To keep one out, disable its user or revoke its token first.
+    """
+    wanted = list(dict.fromkeys(connection_ids))
+    what = f"connection {wanted[0]}" if len(wanted) == 1 else f"{len(wanted)} connections"
+    confirm(yes, "closing a connection", f"Close {what}?")
+    closed: list[pb.ConnectionInfo] = []
+    errors: list[QuorumqError] = []
+
+    async def work(client: Client) -> None:
+        for connection_id in wanted:
+            try:
+                closed.append(await client.admin.close_connection(connection_id, reason=reason))
+            except NotFound as error:  # One that has gone by itself must not spare the others.
+                errors.append(error)
+        for earlier in errors[:-1]:
+            failures.warn(earlier.message)
+        if errors:
+            raise errors[-1]
+
+    output = Output(settings_of(ctx).output)
+    row = _row if output.form == "table" else as_dict
+    try:
+        run(ctx, work, changes=True)
+    finally:
+        if closed:
+            columns = (*_IDENTITY_COLUMNS, ("client", "client"), ("returned", "held_messages"))
+            output.items([row(one) for one in closed], columns)
+
+
+def show_consumers_of(ctx: click.Context, **source: str) -> None:
+    """Adds the consumers of a queue or subscription to another command's tables."""
+    output = Output(settings_of(ctx).output)
+
+    async def work(client: Client) -> pb.ListConsumersResponse:
+        try:
+            return await client.admin.list_consumers(limit=TABLE_ROWS, **source)
+        except FeatureNotEnabled:  # The node is older than this command.
+            return pb.ListConsumersResponse()
+
+    if output.form == "table" and ((found := run(ctx, work)).consumers or found.unlisted_nodes):
+        print()
+        _show_consumers(output, found, title="Consumers")
+
+
+def _show_consumers(output: Output, found: pb.ListConsumersResponse, title: str = "") -> None:
+    row = _consumer_row if output.form == "table" else as_dict
+    selectors = [("selector", "selector")] * any(one.selector for one in found.consumers)
+    columns = (*_CONSUMER_COLUMNS, *_IDENTITY_COLUMNS, ("client", "client"), *selectors)
+    output.items([row(one) for one in found.consumers], columns, title=title)
+    _warn_if_incomplete(len(found.consumers), found)
+
+
+def _arguments(output: Output, given: dict[str, Any]) -> dict[str, Any]:
+    arguments = {name: value for name, value in given.items() if value is not None}
+    return {"limit": TABLE_ROWS if output.form == "table" else 0} | arguments
+
+
+def _warn_if_incomplete(
+    count: int, found: pb.ListConnectionsResponse | pb.ListConsumersResponse
+) -> None:
+    for node in found.unlisted_nodes:
+        failures.warn(f"the clients of node {node.node_id} are missing: {node.message}")
+    if count < found.total and found.next_page_token:
+        advice = "`quorumq connection` has filters and --limit"
+        failures.warn(f"{count:,} of {found.total:,} are shown; {advice}")
+
+
+def _row(info: pb.ConnectionInfo) -> dict[str, Any]:
+    return {
+        "connection_id": info.connection_id,
+        "address": _address(info),
+        "user": info.user,
+        "protocol": info.protocol,
+        "client": info.client_name or info.client_library,
+        "state": info.state,
+        "sources": list(map(shown_name, info.sources)),
+        "held_messages": info.held_messages,
+        "published": _rate(info.rates.published_messages),
+        "delivered": _rate(info.rates.delivered_messages),
+    }
+
+
+def _consumer_row(one: pb.ConsumerInfo) -> dict[str, Any]:
+    row = _row(one.connection) | {"held_messages": None} | as_dict(one)
+    native = shown_name(": ".join(filter(None, (one.topic, one.subscription))))
+    queue = one.queue if one.namespace == "default" else f"{shown_name(one.namespace)}/{one.queue}"
+    source = queue if one.queue else one.group or native
+    return row | {"kind": row["kind"].lower().replace("_", " "), "source": source}
+
+
+def _address(info: pb.ConnectionInfo) -> str:
+    return f"[{info.host}]:{info.port}" if ":" in info.host else f"{info.host}:{info.port}"
+
+
+def _rate(per_s: float) -> str:
+    return f"{per_s:,.0f}" if per_s >= 10 or not per_s else f"{per_s:.1f}"
+
+
+def _bytes_with_rate(total: int, per_s: float) -> str:
+    return f"{shown_bytes(total)} ({shown_bytes(round(per_s))}/s)"

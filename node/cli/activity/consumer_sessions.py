@@ -1,0 +1,64 @@
+"""`quorumq session`: the sessions of consumers."""
+
+from __future__ import annotations
+
+import click
+
+from node.cli.activity.connections import show_consumers_of
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.output import Output, as_dict
+from node.cli.framework.session import run, settings_of
+from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
+from quorumq import Client
+
+_COLUMNS = (
+    ("session", "session_id"),
+    ("consumer", "consumer_name"),
+    ("node", "node_id"),
+    ("partitions", "partitions"),
+    ("leased", "leased_records"),
+    ("silent", "silent_ms"),
+    ("timeout", "session_timeout_ms"),
+)
+# Each of these appears only if some session has a value for it.
+_OPTIONAL_COLUMNS = (("groups", "message_groups"), ("selector", "selector"))
+
+
+@click.group("session", cls=CommandGroup)
+def command() -> None:
+    """List and terminate consumer sessions."""
+
+
+@command.command("list")
+@queue_or_subscription_arguments
+@click.pass_context
+def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
+    """List the consumer sessions of a subscription.
+
+    Node 0 means that the consumer is disconnected. It can reconnect until its session times out.
+    A Redis consumer never times out, and also has node 0 after five minutes without a read.
+    The AMQP consumers of a node share one session, so a second table shows each consumer with its
+    connection.
+    """
+
+    rows = run(ctx, lambda client: client.admin.list_sessions(topic, subscription))
+    used = [one for one in _OPTIONAL_COLUMNS if any(getattr(row, one[1]) for row in rows)]
+    Output(settings_of(ctx).output).items([as_dict(row) for row in rows], (*_COLUMNS, *used))
+    show_consumers_of(ctx, topic=topic, subscription=subscription)
+
+
+@command.command("kick")
+@subscription_arguments
+@click.argument("session_id")
+@click.pass_context
+def kick(ctx: click.Context, topic: str, subscription: str, session_id: str) -> None:
+    """Terminate a consumer session and release its records.
+
+    This does not count as a failed attempt. The consumer is notified and may open a new session.
+    Use `quorumq session list` to find SESSION_ID.
+    """
+
+    async def work(client: Client) -> int:
+        return await client.admin.kick_session(topic, subscription, session_id)
+
+    Output(settings_of(ctx).output).one({"released_records": run(ctx, work, changes=True)})

@@ -1,0 +1,75 @@
+"""`quorumq lag`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.activity.transactions import show_blocking
+from node.cli.completion import complete_subscription, complete_topic
+from node.cli.framework.output import Output
+from node.cli.framework.session import run, settings_of
+from node.cli.resources.subscriptions import PARTITION_COLUMNS, partition_dict
+from quorumq import Client
+from quorumq.v1 import admin_pb2 as pb
+
+_SUMS = ("backlog_records", "leased_records", "delayed_records", "dead_lettering_records")
+_DROPPED = ("retention_dropped_records", "ttl_dropped_records", "attempt_limit_dropped_records")
+_TOPIC_COLUMNS = (
+    ("subscription", "subscription"),
+    *((heading, key) for heading, key in PARTITION_COLUMNS if key in _SUMS),
+    ("oldest", "oldest_unsettled_ms"),
+    ("partitions unknown", "partitions_unknown"),
+    *((heading, key) for heading, key in PARTITION_COLUMNS if key in _DROPPED),
+)
+
+
+@click.command("lag")
+@click.argument("topic", shell_complete=complete_topic)
+@click.argument("subscription", shell_complete=complete_subscription, default="")
+@click.pass_context
+def command(ctx: click.Context, topic: str, subscription: str) -> None:
+    """Show the backlog of SUBSCRIPTION by partition.
+
+    Without SUBSCRIPTION, show totals for each subscription of TOPIC. The backlog includes delayed
+    records and excludes leased ones. `oldest` is the age of the oldest unsettled record.
+
+    `trimmed`, `expired` and `exhausted` count the unsettled records that retention, a TTL and the
+    attempt limit have removed from a queue, including those that became dead letters.
+
+    Records in or behind an open transaction are not in the backlog. A second table shows them, from
+    the last stable offset of their partition on.
+    """
+
+    async def work(client: Client) -> list[pb.DescribeSubscriptionResponse]:
+        names = [subscription]
+        if not subscription:
+            names = [row.name for row in await client.admin.list_subscriptions(topic)]
+        return [await client.admin.describe_subscription(topic, name) for name in names]
+
+    described = run(ctx, work)
+    output = Output(settings_of(ctx).output)
+    if subscription:
+        output.items([partition_dict(row) for row in described[0].partitions], PARTITION_COLUMNS)
+    else:
+        output.items([summed(one) for one in described], _TOPIC_COLUMNS)
+    # All subscriptions of a topic wait for the same transactions.
+    show_blocking(output, described[0].partitions if described else ())
+
+
+def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
+    """Of all partitions that answered; None where none did, since 0 would mean that all is done."""
+    known = [row for row in described.partitions if not row.HasField("error")]
+    return {
+        "subscription": described.subscription.name,
+        **{
+            name: sum(getattr(row, name) for row in known) if known else None
+            for name in _SUMS + _DROPPED
+        },
+        "oldest_unsettled_ms": max((row.oldest_unsettled_ms for row in known), default=None),
+        "withheld_records": sum(row.blocking_transaction.withheld_records for row in known)
+        if known
+        else None,
+        "partitions_unknown": len(described.partitions) - len(known),
+    }

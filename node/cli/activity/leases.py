@@ -1,0 +1,90 @@
+"""`quorumq lease`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.output import Output, as_dict
+from node.cli.framework.session import parse_place, run, settings_of
+from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
+from quorumq import Client
+from quorumq.v1 import admin_pb2 as pb
+
+_COLUMNS = (
+    ("partition", "partition"),
+    ("lease", "lease_id"),
+    ("session", "session_id"),
+    ("offsets", "offsets"),
+    ("deliveries", "deliveries"),
+    ("failures", "failures"),
+    ("ends in", "remaining_ms"),
+)
+_RANGES_SHOWN_MAX = 5
+
+
+@click.group("lease", cls=CommandGroup)
+def command() -> None:
+    """List and release leases."""
+
+
+@command.command("list")
+@queue_or_subscription_arguments
+@click.option("--partition", type=click.IntRange(0), help="Show only this partition.")
+@click.option("--session", "session_id", default="", help="Show only this session.")
+@click.pass_context
+def list_leases(
+    ctx: click.Context, topic: str, subscription: str, partition: int | None, session_id: str
+) -> None:
+    """List the leases of a queue subscription by partition.
+
+    A lease without an expiry lasts until its session ends.
+    """
+
+    async def work(client: Client) -> list[pb.LeaseInfo]:
+        return await client.admin.list_leases(
+            topic, subscription, partition=partition, session_id=session_id
+        )
+
+    leases = run(ctx, work)
+    output = Output(settings_of(ctx).output)
+    make = _row if output.form == "table" else as_dict
+    output.items([make(lease) for lease in leases], _COLUMNS)
+
+
+@command.command("release")
+@subscription_arguments
+@click.argument("leases", nargs=-1, metavar="[PARTITION:LEASE]...")
+@click.option("--session", "session_id", default="", help="Release all leases of this session.")
+@click.pass_context
+def release(
+    ctx: click.Context, topic: str, subscription: str, leases: tuple[str, ...], session_id: str
+) -> None:
+    """Release leases for immediate redelivery.
+
+    This does not count as a failed attempt. The previous consumer is not interrupted; it detects
+    the lost lease when it settles the records.
+    """
+    if not leases and not session_id:
+        raise click.UsageError("give leases as PARTITION:LEASE, or --session")
+    wanted = [parse_place(lease, form="PARTITION:LEASE") for lease in leases]
+
+    async def work(client: Client) -> int:
+        return await client.admin.release_leases(topic, subscription, wanted, session_id=session_id)
+
+    Output(settings_of(ctx).output).one({"released_records": run(ctx, work, changes=True)})
+
+
+def _row(lease: pb.LeaseInfo) -> dict[str, Any]:
+    """For the table: its records share their past."""
+    shown = [f"{r.first}-{r.last}" if r.last > r.first else f"{r.first}" for r in lease.ranges]
+    if len(shown) > _RANGES_SHOWN_MAX:
+        shown[_RANGES_SHOWN_MAX:] = [f"and {len(shown) - _RANGES_SHOWN_MAX} more ranges"]
+    return {
+        **as_dict(lease),
+        "offsets": " ".join(shown),
+        "deliveries": lease.ranges[0].delivery_count,
+        "failures": lease.ranges[0].failed_attempts,
+    }

@@ -1,0 +1,183 @@
+"""`quorumq top`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Sequence
+from itertools import count
+from time import monotonic
+from typing import Any, NamedTuple
+
+import click
+
+from node.cli.activity.lag import summed
+from node.cli.completion import complete_topic
+from node.cli.framework.numbers import Seconds
+from node.cli.framework.output import ItemPrinter, Output, json_line, shown_bytes
+from node.cli.framework.session import run, settings_of
+from quorumq import Client
+from quorumq.errors import NotFound
+from quorumq.v1 import admin_pb2 as pb
+
+TOPICS_MAX = 100  # each is asked of all its leaders
+_AT_ONCE = 10
+_WAITING_AT_ONCE = 200  # for leaders
+_PAUSE_S_MIN = 0.2
+_REQUESTS = 5  # one after the other, before anything is shown: the topics, and two looks of two
+_WITHOUT_LEADER_S = 2.0  # so long a node waits for one before it answers without
+_SUMS = ("backlog_records", "leased_records", "oldest_unsettled_ms", "partitions_unknown")
+_COLUMNS = (
+    ("topic", "topic"),
+    ("subscription", "subscription"),
+    ("in/s", "appended_per_s"),
+    ("done/s", "settled_per_s"),
+    ("backlog", "backlog_records"),
+    ("held", "leased_records"),
+    ("oldest", "oldest_unsettled_ms"),
+    ("stored", "stored"),
+    ("no answer", "partitions_unknown"),
+)
+
+
+class Look(NamedTuple):
+    """At one topic, or one of its subscriptions: partitions that answered, by number, with records
+    that ever came, or were ever settled; and what else is shown."""
+
+    records: dict[int, int]
+    shown: dict[str, Any]
+
+
+Looks = dict[tuple[str, str], Look]
+
+
+@click.command("top")
+@click.argument("topics", shell_complete=complete_topic, nargs=-1)
+@click.option(
+    "--interval",
+    "interval_s",
+    type=Seconds(min=_PAUSE_S_MIN),
+    default=2.0,
+    show_default=True,
+    help="Refresh interval, in seconds or with a unit.",
+)
+@click.option("--count", "times", type=click.IntRange(1), help="Exit after this many refreshes.")
+@click.pass_context
+def command(
+    ctx: click.Context, topics: tuple[str, ...], interval_s: float, times: int | None
+) -> None:
+    """Show live throughput and backlog, busiest topics first, until interrupted.
+
+    Without TOPICS, the first 100 topics by name are shown. Subscriptions appear below their topic.
+    """
+    output = Output(settings_of(ctx).output)
+    printer = ItemPrinter[dict[str, Any]](output.form, lambda row: json_line(row).encode())
+
+    async def work(client: Client) -> None:
+        if settings_of(ctx).timeout_s < _REQUESTS * _WITHOUT_LEADER_S:
+            client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
+        chosen = topics or [one.name for one in await client.admin.list_topics()][:TOPICS_MAX]
+        next_at = monotonic() + interval_s
+        before, looked_at = await look(client, chosen, may_be_gone=not topics), monotonic()
+        for number in count(1):
+            # Partitions without a leader make a look last for seconds.
+            await asyncio.sleep(max(_PAUSE_S_MIN, next_at - monotonic()))
+            next_at = monotonic() + interval_s
+            now, began = await look(client, chosen), monotonic()
+            rows = _rows(before, now, began - looked_at)
+            if output.form == "table":
+                click.clear()
+                output.items(rows, _COLUMNS)
+                sys.stdout.flush()
+            else:
+                printer.print(rows)
+            before, looked_at = now, began
+            if number == times:
+                break
+
+    try:
+        run(ctx, work)
+    finally:
+        printer.end()
+
+
+async def look(client: Client, topics: Sequence[str], *, may_be_gone: bool = True) -> Looks:
+    busy, waiting = asyncio.Semaphore(_AT_ONCE), asyncio.Semaphore(_WAITING_AT_ONCE)
+    told = (await client.admin.metadata(*topics)).topics if topics else ()
+
+    async def look_into(topic: str, known: pb.TopicMetadata) -> Looks:
+        # Where a leader is missing the answer takes seconds. That must not hold up the others.
+        has_leaders = all(row.HasField("leader") for row in known.partitions)
+        room = busy if has_leaders else waiting
+
+        async def look_at(name: str) -> pb.DescribeSubscriptionResponse:
+            async with room:
+                return await client.admin.describe_subscription(topic, name)
+
+        try:
+            async with room:
+                described = await client.admin.describe_topic(topic)
+            subscriptions = await asyncio.gather(*map(look_at, described.subscriptions))
+        except NotFound as error:
+            if may_be_gone or error.reason != "TOPIC_NOT_FOUND":
+                return {}  # deleted meanwhile
+            raise
+        found = {(topic, ""): _topic(described)}
+        for one in subscriptions:
+            found[topic, one.subscription.name] = _subscription(one)
+        return found
+
+    looks: Looks = {}
+    for found in await asyncio.gather(*map(look_into, topics, told)):
+        looks |= found
+    return looks
+
+
+def _topic(described: pb.DescribeTopicResponse) -> Look:
+    known = [row for row in described.partitions if not row.HasField("error")]
+    return Look(
+        {row.partition: row.latest_offset for row in known},
+        {
+            "stored": shown_bytes(sum(row.stored_bytes for row in known)) if known else None,
+            "partitions_unknown": len(described.partitions) - len(known),
+        },
+    )
+
+
+def _subscription(described: pb.DescribeSubscriptionResponse) -> Look:
+    """The end of a partition comes with what is not settled: with one of another moment, a busy
+    topic would make it look as if records were settled."""
+    settled = {
+        row.partition: row.next_offset
+        - (row.backlog_records + row.leased_records + row.dead_lettering_records)
+        - row.blocking_transaction.withheld_records
+        for row in described.partitions
+        if not row.HasField("error")
+    }
+    sums = summed(described)
+    return Look(settled, {name: sums[name] for name in _SUMS})
+
+
+def _rows(before: Looks, now: Looks, seconds: float) -> list[dict[str, Any]]:
+    rates = {place: _rate(before.get(place), look, seconds) for place, look in now.items()}
+    places = sorted(now, key=lambda place: (-(rates.get((place[0], "")) or 0), place))
+    return [
+        {
+            "topic": topic,
+            "subscription": subscription,
+            "settled_per_s" if subscription else "appended_per_s": rates[topic, subscription],
+            **now[topic, subscription].shown,
+        }
+        for topic, subscription in places
+    ]
+
+
+def _rate(before: Look | None, now: Look, seconds: float) -> int | None:
+    """Of partitions that answered both times; None if none did. A subscription may have been moved
+    back."""
+    if before is None:
+        return 0
+    both = before.records.keys() & now.records.keys()
+    if not both:
+        return None
+    return round(sum(max(0, now.records[p] - before.records[p]) for p in both) / seconds)

@@ -1,0 +1,111 @@
+"""Calls BackupService through the client library, which retries and changes nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from cluster import features
+from node.base.rpc import backup_methods as methods
+from node.v1 import backup_pb2 as pb
+from node.v1.catalog_pb2 import Topic
+from quorumq import Client
+from quorumq.channel import Method, Q, R
+from quorumq.errors import FeatureNotEnabled
+
+# Rows refer only to tables before their own, and producer ids are read after the partitions.
+TABLES = (
+    *("topics", "subscriptions", "producers", "users", "tokens", "acls", "quotas", "objects"),
+    *("exchanges", "bindings"),
+)
+_FIRST_VERSIONS = {
+    "objects": features.PROTOCOLS,
+    "exchanges": features.ROUTING,
+    "bindings": features.ROUTING,
+}
+_REFERRED_TO = ("topics", "subscriptions", "exchanges")
+_READS_MAX = 3
+
+
+class PartitionId(NamedTuple):
+    """Identifies a partition."""
+
+    topic_id: str
+    partition: int
+
+    def message(self) -> pb.BackupPlace:
+        return pb.BackupPlace(topic_id=self.topic_id, partition=self.partition)
+
+
+def places_of(topics: Iterable[Topic]) -> dict[PartitionId, Topic]:
+    """Returns the partitions of the topics that are not hidden, each with its topic."""
+    return {
+        PartitionId(topic.topic_id, number): topic
+        for topic in topics
+        if not topic.is_hidden
+        for number in range(topic.partitions)
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterCatalog:
+    rows: pb.BackupCatalog
+    cluster_id: str
+    machine_version: int
+    active_nodes: int
+
+
+class BackupCalls:
+    """Makes each call within the timeout of the client's administrative calls."""
+
+    def __init__(self, client: Client) -> None:
+        self._admin = client.admin
+
+    async def call(self, method: Method[Q, R], request: Q) -> R:
+        try:
+            # The service is internal, so the library has no public way to call it.
+            return await self._admin._call(method, request)
+        except FeatureNotEnabled as error:
+            error.message = f"all nodes must run a version with backups ({error.message})"
+            raise
+
+    async def steady_catalog(self) -> ClusterCatalog:
+        """Returns the whole catalog without the topics and subscriptions that were deleted while
+        its tables were read. It starts again, a few times, if any were created or deleted."""
+        for _ in range(_READS_MAX):
+            catalog = await self.catalog()
+            later = (await self.catalog(_REFERRED_TO)).rows
+            if all(_numbers(catalog.rows, name) == _numbers(later, name) for name in _REFERRED_TO):
+                return catalog
+        for name in _REFERRED_TO:
+            table, numbers = getattr(catalog.rows, name), _numbers(later, name)
+            remaining = [row for row in table if row.number in numbers]
+            del table[:]
+            table.extend(remaining)
+        return catalog
+
+    async def inspect(
+        self, place: PartitionId, hold: pb.LetterHold = pb.LETTER_HOLD_UNSPECIFIED
+    ) -> pb.InspectPartitionResponse:
+        request = pb.InspectPartitionRequest(place=place.message(), hold=hold)
+        return await self.call(methods.INSPECT_PARTITION, request)
+
+    async def catalog(self, tables: tuple[str, ...] = TABLES) -> ClusterCatalog:
+        rows = pb.BackupCatalog()
+        page = pb.ExportCatalogResponse()
+        for table in tables:
+            if page.machine_version < _FIRST_VERSIONS.get(table, 0):
+                continue  # Older nodes would refuse the name, and the cluster has no such rows.
+            request = pb.ExportCatalogRequest(table=table)
+            while True:
+                page = await self.call(methods.EXPORT_CATALOG, request)
+                rows.MergeFrom(page.rows)
+                request.after = page.next_after
+                if not request.after:
+                    break
+        return ClusterCatalog(rows, page.cluster_id, page.machine_version, page.active_nodes)
+
+
+def _numbers(rows: pb.BackupCatalog, table: str) -> set[int]:
+    return {row.number for row in getattr(rows, table)}

@@ -1,0 +1,426 @@
+"""Implements `quorumq backup`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+
+from cluster.controller.model import REPLICATION_FACTOR_MAX
+from cluster.tasks import TaskGroup
+from node.cli.backup import inventory, manifest, reader
+from node.cli.backup.calls import BackupCalls, ClusterCatalog
+from node.cli.backup.create import BackupCreation
+from node.cli.backup.errors import BackupFailed
+from node.cli.backup.locations import open_store
+from node.cli.backup.manifest import Manifest
+from node.cli.backup.prune import plan_pruning, prune
+from node.cli.backup.restore import BackupRestore, RestoredTopic, discard, unfinished_topics
+from node.cli.backup.transfer import Pace, TransferProgress
+from node.cli.backup.verify import verify
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.numbers import ByteSize
+from node.cli.framework.output import Output, shown_bytes, shown_time
+from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.store.metadata.topics.model import is_topic_name
+from quorumq import Client
+
+_DEFAULT_RATE = 32 << 20
+_LOWEST_RATE = 1 << 20  # Captures would expire between two slower pages.
+_COMPARISON_CONNECT_S = 3.0  # `verify` must not wait long for a cluster that it can do without.
+_EXIT_CODES = {
+    "USAGE": failures.USAGE,
+    "STORE_FAILED": failures.OTHER,
+    "BACKUP_DAMAGED": failures.OTHER,
+    "STORE_LOCKED": failures.UNAVAILABLE,
+}
+
+_store_options = options(
+    click.argument("location", metavar="STORE"),
+    click.option(
+        "--s3-endpoint",
+        metavar="URL",
+        help="The address of an S3-compatible store. [default: AWS_ENDPOINT_URL, or AWS]",
+    ),
+    click.option(
+        "--s3-ca-file",
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        help="PEM file with the CAs that sign the store's certificate. [default: AWS_CA_BUNDLE]",
+    ),
+)
+_backup_option = click.option(
+    "--backup", "backup_id", metavar="ID", help="The backup to use. [default: the newest]"
+)
+
+
+def _checked_rate(ctx: click.Context, param: click.Parameter, rate: int | None) -> int | None:
+    if rate and rate < _LOWEST_RATE:
+        raise click.BadParameter("must be at least 1MiB, or 0 for no limit")
+    return rate
+
+
+def _rate_option(default: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    text = f"Bytes per second, or 0 for no limit. [default: {default}]"
+    return click.option("--rate", type=ByteSize(min=0), callback=_checked_rate, help=text)
+
+
+@click.group(cls=CommandGroup)
+def command() -> None:
+    """Back up and restore a running cluster.
+
+    STORE is a folder on this machine, or s3://BUCKET/PREFIX.
+    """
+
+
+@command.command("create")
+@_store_options
+@_rate_option("32MiB")
+@click.pass_context
+def create_backup(
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    rate: int | None,
+) -> None:
+    """Back up the cluster.
+
+    Only what STORE lacks is transferred, so running the command again resumes it.
+    """
+
+    async def work(client: Client) -> tuple[Manifest, BackupCreation]:
+        pace = Pace(_DEFAULT_RATE if rate is None else rate)
+        async with _showing_progress() as progress:
+            creation = BackupCreation(BackupCalls(client), store, pace, progress)
+            return await creation.run(), creation
+
+    with _as_command_failure():
+        store = open_store(location, s3_endpoint, s3_ca_file, may_be_new=True)
+        backup, creation = run(ctx, work)
+    result = {**_summary(backup), "written_bytes": creation.written_bytes}
+    _show_with_omissions(ctx, result, creation.left_out)
+
+
+@command.command("list")
+@_store_options
+@_backup_option
+@click.pass_context
+def list_backups(
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    backup_id: str | None,
+) -> None:
+    """List the complete backups, or with --backup the topics of one."""
+    output = Output(settings_of(ctx).output)
+    items: list[dict[str, Any]] = []
+    with _as_command_failure():
+        store = open_store(location, s3_endpoint, s3_ca_file)
+        if backup_id:
+            keys = ["name", "partitions", "records", "size_bytes"]
+            for topic in manifest.read_manifest(store, backup_id).topics:
+                size = sum(map(manifest.size_of, set(topic.files())))
+                values = topic.name, len(topic.partitions), topic.records, size
+                items.append(dict(zip(keys, values, strict=True)))
+        else:
+            keys = ["backup_id", "cluster_id", "began_at_ms", "topics", "records", "size_bytes"]
+            for one in manifest.backup_ids(store):
+                try:
+                    items.append(_summary(manifest.read_manifest(store, one)))
+                except BackupFailed as error:
+                    if error.reason == "STORE_FAILED":
+                        raise
+                    failures.warn(error.message)
+    if output.form == "table":
+        items = [_for_people(item) for item in items]
+    output.items(items, [(_plain_key(key).replace("_", " "), _plain_key(key)) for key in keys])
+
+
+@command.command("verify")
+@_store_options
+@_backup_option
+@click.option("--offline", is_flag=True, help="Do not compare the backup with a cluster.")
+@click.pass_context
+def verify_backup(
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    backup_id: str | None,
+    offline: bool,
+) -> None:
+    """Read a whole backup and check that it is intact and complete.
+
+    This needs no cluster. If the backup's cluster is reachable, its catalog is compared too.
+    """
+
+    async def work() -> None:
+        async with _showing_progress() as progress:
+            await verify(store, backup, backup.topics, progress)
+
+    with _as_command_failure():
+        store = open_store(location, s3_endpoint, s3_ca_file)
+        backup = reader.find_backup(store, backup_id, [])
+        asyncio.run(work())
+        catalog = reader.read_catalog(store, backup)
+        live = None if offline else _live_catalog(ctx, backup)
+        if live is not None:
+            inventory.check_against_cluster(backup, catalog, live.rows)
+    result = {**_summary(backup), "intact": True, "compared_with_cluster": live is not None}
+    _show_with_omissions(ctx, result, inventory.left_out(catalog))
+
+
+def _live_catalog(ctx: click.Context, backup: Manifest) -> ClusterCatalog | None:
+    """Returns None, with a warning, unless the backup's own cluster answers."""
+    try:
+        live = run(
+            ctx,
+            lambda client: BackupCalls(client).steady_catalog(),
+            connect_timeout_s=_COMPARISON_CONNECT_S,
+        )
+    except failures.CommandFailed as error:
+        obstacle = error.message
+    else:
+        if live.cluster_id == backup.cluster_id:
+            return live
+        obstacle = f"the servers belong to cluster {live.cluster_id}"
+    failures.warn(f"the backup was not compared with its cluster {backup.cluster_id}: {obstacle}")
+    return None
+
+
+@command.command("restore")
+@_store_options
+@click.option(
+    "--backup",
+    "backup_id",
+    metavar="ID",
+    help="The backup to restore. [default: the newest that has the topics]",
+)
+@click.option("--topic", "topics", multiple=True, help="Restore only this topic. Repeatable.")
+@click.option("--as", "new_name", metavar="NAME", help="Restore one --topic under another name.")
+@click.option(
+    "--replication-factor",
+    type=click.IntRange(1, REPLICATION_FACTOR_MAX),
+    help="[default: as in the backup, up to the number of nodes]",
+)
+@click.option(
+    "--clear-retention",
+    is_flag=True,
+    help="Remove retention_ms from the restored topics, so that old records do not expire.",
+)
+@_rate_option("32MiB with --topic, otherwise 0")
+@click.pass_context
+def restore_backup(
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    backup_id: str | None,
+    topics: tuple[str, ...],
+    new_name: str | None,
+    replication_factor: int | None,
+    clear_retention: bool,
+    rate: int | None,
+) -> None:
+    """Restore a backup into a cluster without topics, or single topics into any cluster.
+
+    The backup is verified first, and nothing is overwritten. Running the command again resumes it.
+    """
+    if new_name is not None and len(topics) != 1:
+        raise click.UsageError("--as needs exactly one --topic")
+    names = {
+        _full_name(name): _full_name(name if new_name is None else new_name) for name in topics
+    }
+
+    async def work(client: Client) -> tuple[list[RestoredTopic], list[str]]:
+        default_rate = _DEFAULT_RATE if names else 0
+        async with _showing_progress() as progress:
+            restore = BackupRestore(
+                BackupCalls(client),
+                store,
+                backup,
+                names=names,
+                replication_factor=replication_factor,
+                clears_retention=clear_retention,
+                pace=Pace(default_rate if rate is None else rate),
+                progress=progress,
+            )
+            return await restore.run(), restore.warnings
+
+    with _as_command_failure(if_damaged="`quorumq backup list` shows other backups for --backup"):
+        store = open_store(location, s3_endpoint, s3_ca_file)
+        backup = reader.find_backup(store, backup_id, list(names))
+        if backup_id is None:
+            reader.check_unambiguous(store, backup, list(names))
+        print(f"backup {backup.backup_id} of {shown_time(backup.began_at_ms)}", file=sys.stderr)
+        restored, warnings = run(ctx, work, changes=True)
+    for warning in warnings:
+        failures.warn(warning)
+    _show_restored(ctx, restored)
+
+
+@command.command("abort")
+@click.option("--topic", "topics", multiple=True, help="Discard only this topic. Repeatable.")
+@yes_option
+@click.pass_context
+def abort_restore(ctx: click.Context, topics: tuple[str, ...], yes: bool) -> None:
+    """Discard the hidden topics of unfinished restores."""
+    names = {_full_name(name) for name in topics}
+    hidden = run(ctx, lambda client: unfinished_topics(BackupCalls(client)))
+    if unknown := names - {topic.name for topic in hidden}:
+        raise failures.CommandFailed("TOPIC_NOT_FOUND", f"{min(unknown)} is not being restored")
+    hidden = [topic for topic in hidden if not names or topic.name in names]
+
+    async def work(client: Client) -> None:
+        for topic in hidden:
+            await discard(BackupCalls(client), topic)
+
+    if hidden:
+        listed = ", ".join(topic.name for topic in hidden)
+        confirm(yes, "aborting a restore", f"Discard what has been restored of {listed}?")
+        run(ctx, work, changes=True)
+    _show(ctx, {"discarded": [topic.name for topic in hidden]})
+
+
+@command.command("prune")
+@_store_options
+@click.option(
+    "--keep", type=click.IntRange(min=1), help="Keep this many of each cluster's newest backups."
+)
+@click.option("--backup", "named", metavar="ID", multiple=True, help="Remove it. Repeatable.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
+@yes_option
+@click.pass_context
+def prune_backups(
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    keep: int | None,
+    named: tuple[str, ...],
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    """Remove backups, and the files that no other backup needs. This needs no cluster.
+
+    Without --keep and --backup, only what interrupted backups have left is removed.
+    """
+    with _as_command_failure():
+        store = open_store(location, s3_endpoint, s3_ca_file)
+        if not manifest.backup_ids(store) and not store.files(manifest.BLOBS):
+            raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backups")
+        if dry_run or not yes:
+            plan = plan_pruning(store, keep, named)
+            if not dry_run and plan.backup_ids:
+                confirm(yes, "removing backups", f"Remove {', '.join(plan.backup_ids)}?")
+            keep, named = None, tuple(plan.backup_ids)  # Only what was confirmed is removed.
+        if not dry_run:
+            plan = asyncio.run(prune(store, keep, named))
+    removed = {"removed_backups": plan.backup_ids, "removed_files": len(plan.files)}
+    _show(ctx, {**removed, "freed_bytes": sum(plan.files.values()), "dry_run": dry_run})
+
+
+@contextmanager
+def _as_command_failure(*, if_damaged: str = "") -> Iterator[None]:
+    try:
+        yield
+    except BackupFailed as error:
+        exit_code = _EXIT_CODES.get(error.reason)
+        advice = f". {if_damaged}" if if_damaged and error.reason == "BACKUP_DAMAGED" else ""
+        message = error.message + advice
+        raise failures.CommandFailed(error.reason, message, exit_code=exit_code) from error
+
+
+@asynccontextmanager
+async def _showing_progress() -> AsyncIterator[TransferProgress]:
+    """Rewrites one line on a terminal, and otherwise prints a line every few seconds."""
+    is_terminal = sys.stderr.isatty()
+
+    def show() -> None:
+        if progress.stage:
+            line = (
+                f"{progress.stage}: {progress.partitions_done} of {progress.partitions} partitions,"
+                f" {shown_bytes(progress.moved_bytes)}"
+            )
+            text = f"\r{line}\x1b[K" if is_terminal else f"{line}\n"
+            print(text, end="", file=sys.stderr, flush=True)
+
+    async def keep_showing() -> None:
+        while True:
+            await asyncio.sleep(0.5 if is_terminal else 5.0)
+            show()
+
+    progress = TransferProgress(on_stage=show)
+    try:
+        async with TaskGroup("progress") as tasks:
+            display = tasks.start(keep_showing(), name="display")
+            yield progress
+            display.cancel()
+        show()
+    finally:
+        if is_terminal and progress.stage:
+            print(file=sys.stderr)
+
+
+def _full_name(name: str) -> str:
+    full = name if "/" in name else f"default/{name}"
+    if not is_topic_name(full):
+        raise click.UsageError(f"{name!r} is not a topic name")
+    return full
+
+
+def _summary(backup: Manifest) -> dict[str, Any]:
+    return {
+        "backup_id": backup.backup_id,
+        "cluster_id": backup.cluster_id,
+        "began_at_ms": backup.began_at_ms,
+        "ended_at_ms": backup.ended_at_ms,
+        "topics": len(backup.topics),
+        "records": sum(topic.records for topic in backup.topics),
+        "size_bytes": sum(map(manifest.size_of, backup.files())),
+    }
+
+
+def _show(ctx: click.Context, item: dict[str, Any]) -> None:
+    output = Output(settings_of(ctx).output)
+    output.one(_for_people(item) if output.form == "table" else item)
+
+
+def _show_with_omissions(ctx: click.Context, item: dict[str, Any], left_out: list[str]) -> None:
+    for omission in left_out:
+        failures.warn(f"not in the backup: {omission}")
+    is_table = Output(settings_of(ctx).output).form == "table"
+    _show(ctx, {**item, "left_out": len(left_out) if is_table else left_out})
+
+
+def _show_restored(ctx: click.Context, topics: list[RestoredTopic]) -> None:
+    keys = ("name", "partitions", "replication_factor", "records", "result")
+    rows = (
+        (
+            *(topic.row.name, topic.row.partitions, topic.row.replication_factor),
+            *(topic.files.records, "already restored" if topic.was_restored else "restored"),
+        )
+        for topic in topics
+    )
+    items = [dict(zip(keys, row, strict=True)) for row in rows]
+    Output(settings_of(ctx).output).items(items, [(key.replace("_", " "), key) for key in keys])
+
+
+def _plain_key(key: str) -> str:
+    return key.removesuffix("_ms").removesuffix("_bytes")
+
+
+def _for_people(item: dict[str, Any]) -> dict[str, Any]:
+    def shown(key: str, value: Any) -> Any:
+        if key.endswith("_bytes"):
+            return shown_bytes(value)
+        return shown_time(value) if key.endswith("_ms") else value
+
+    return {_plain_key(key): shown(key, value) for key, value in item.items()}

@@ -1,0 +1,304 @@
+"""Copies all partitions so that they agree with each other and with one reading of the catalog.
+
+Partitions are captured at different times. A dead letter would be lost if it reached its new
+partition after that one's capture, and left its old partition before that one's. Redrives and retry
+cycles travel both ways, so no order of captures is safe. Likewise, a partition that was captured
+before its topic grew lacks records that precede those of the added partitions.
+
+The first copy is therefore followed by rounds. Each reads the catalog, asks every partition whether
+it has received a letter since its capture, and captures the outdated ones again. No route has to be
+predicted. To let the rounds end, partitions accept no letters until a round finds nothing outdated.
+The new captures are copied only after that, while letters move again.
+
+A transaction would be torn if it committed between the captures of two of its partitions. If a
+transaction has ended anywhere, the rounds therefore run while the coordinators hold commits. A
+capture is then current if it was taken during that hold, or if no transaction has ended in its
+partition since. Any other transaction is open or unknown in all captures, and a restore aborts it.
+A dead letter can reveal a transaction too, so letters outdate the captures that lack any commit.
+
+The schedules that a transaction creates are in the catalog, so a cluster with schedules also holds
+commits. A reading of the catalog during the hold then agrees with the captures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+
+from cluster import features
+from cluster.tasks import TaskGroup
+from node.cli.backup.calls import BackupCalls, ClusterCatalog, PartitionId, places_of
+from node.cli.backup.commit_hold import CommitHold
+from node.cli.backup.errors import BackupFailed
+from node.cli.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
+from node.cli.backup.schedules import EarliestSchedules
+from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress, for_each
+from node.cli.backup.unnumbered_letters import UnnumberedLetters
+from node.v1 import backup_pb2 as pb
+from node.v1.catalog_pb2 import Topic
+from quorumq.errors import QuorumqError, TopicNotFound
+
+COPIES_AT_ONCE = 4
+# This many captures may wait to be copied. Before machine version 10, a node keeps only 16.
+OPEN_CAPTURES_MAX, _OPEN_CAPTURES_MAX_BEFORE = 500, 8
+_ROUNDS_MAX = 20
+# Until this round, only the partitions that have ever received letters are held.
+_HOLD_ALL_FROM_ROUND = 2
+_RENEW_EVERY_S = 10.0
+_RELEASE_WITHIN_S = 5.0
+_NAMED_TOPICS_MAX = 10
+
+
+class ConsistentCut:
+    """Serves one backup. `copied` holds the latest complete copy of each partition."""
+
+    def __init__(
+        self, calls: BackupCalls, destination: Destination, pace: Pace, progress: TransferProgress
+    ) -> None:
+        self.copied: dict[PartitionId, CopiedPartition] = {}
+        self._calls = calls
+        self._progress = progress
+        self._destination = destination
+        self._pace = pace
+        self._unnumbered = UnnumberedLetters(calls, self._new_copy)
+        # The partition epoch that the topic had reached before each partition's latest capture.
+        self._epochs: dict[PartitionId, int] = {}
+        self._open: dict[PartitionId, PartitionCopy] = {}  # These are captured but not yet copied.
+        self._lost: set[PartitionId] = set()  # Their latest captures could not be copied.
+        self._held: dict[PartitionId, None] = {}
+        self._holding = asyncio.Lock()  # A renewal must not overtake the release.
+        self._commits = CommitHold(calls)
+        self._schedules = EarliestSchedules()
+        self._since_commit_hold: set[PartitionId] = set()  # These were captured after it began.
+
+    async def copy(self, first: ClusterCatalog) -> ClusterCatalog:
+        """Returns the catalog that the copies agree with. Raises BackupFailed, QuorumqError."""
+        self._schedules.note(first.rows)
+        await self._unnumbered.possible_receivers(first.rows)
+        await self._copy_whole("copying", places_of(first.rows.topics))
+        try:
+            async with TaskGroup("holds") as tasks:
+                letters = tasks.start(self._keep_renewing(), name="letter holds")
+                commits = tasks.start(self._commits.keep_renewing(), name="commit hold")
+                catalog = await self._converge()
+                letters.cancel()
+                commits.cancel()
+        finally:
+            with suppress(TimeoutError):  # Holds and captures also lapse by themselves.
+                async with asyncio.timeout(_RELEASE_WITHIN_S):
+                    await self._commits.end()
+                    await self._release_holds()
+                    await for_each(list(self._open.values()), PartitionCopy.release, CALLS_AT_ONCE)
+        # The inventory compares the two, and must not report a pending schedule as deleted.
+        for rows in (first.rows, catalog.rows):
+            self._schedules.apply_to(rows)
+        return catalog
+
+    def _new_copy(self, place: PartitionId) -> PartitionCopy:
+        return PartitionCopy(self._calls, self._destination, self._pace, place.message())
+
+    async def _converge(self) -> ClusterCatalog:
+        has_transactions = self._schedules.has_seen_any
+        for number in range(_ROUNDS_MAX):
+            has_transactions = has_transactions or self._has_transactions()
+            if has_transactions and not self._commits.is_held:
+                self._since_commit_hold.clear()
+                await self._commits.begin()
+            catalog = await self._calls.steady_catalog()
+            self._schedules.note(catalog.rows)
+            places = places_of(catalog.rows.topics)
+            suspects = await self._unnumbered.possible_receivers(catalog.rows)
+            found = await self._inspect(places)
+            if not has_transactions and (
+                self._schedules.has_seen_any or any(now.last_transaction for now in found.values())
+            ):
+                has_transactions = True  # The captures may hold one of its dead letters.
+                continue
+            outdated = {
+                place: topic
+                for place, topic in places.items()
+                if place in suspects or self._is_outdated(place, topic, found.get(place), number)
+            }
+            if any(found[place].letters_digest for place in outdated if place in found):
+                # The letters may come from a single-command commit, which passes the hold.
+                self._since_commit_hold.clear()
+            for place, topic in places.items():
+                if has_transactions and self._misses_transactions(place, found.get(place)):
+                    outdated[place] = topic
+            if outdated:
+                holds_all = number >= _HOLD_ALL_FROM_ROUND
+                await self._hold(p for p, now in found.items() if holds_all or now.letters_digest)
+                await self._capture(outdated, catalog.machine_version)
+                continue
+            if has_transactions:
+                # After the hold, these could receive a part of a transaction.
+                new = {place: t for place, t in places.items() if place not in self._epochs}
+                await self._capture(new, catalog.machine_version)
+                self._lost -= new.keys()  # They have been deleted.
+            is_whole = not has_transactions or await self._commits.end()
+            await self._release_holds()
+            await self._copy_open(list(self._open))
+            outdated = {place: places[place] for place in places if place in self._lost}
+            if not outdated and is_whole:
+                await self._copy_new_partitions(catalog)
+                if has_transactions or not self._has_transactions():
+                    return catalog
+        raise _kept_changing(outdated.values(), is_upgrading=bool(suspects))
+
+    def _summary(self, place: PartitionId) -> pb.CapturePartitionResponse:
+        """Describes the partition's latest capture, and is empty if there is none."""
+        latest = self._open.get(place) or self.copied.get(place)
+        return latest.summary if latest else pb.CapturePartitionResponse()
+
+    def _has_transactions(self) -> bool:
+        return any(self._summary(place).last_transaction for place in (*self.copied, *self._open))
+
+    def _misses_transactions(
+        self, place: PartitionId, now: pb.InspectPartitionResponse | None
+    ) -> bool:
+        """During a hold, only aborts and commits of a single command end transactions."""
+        if now is None or place in self._since_commit_hold:
+            return False
+        return now.last_transaction != self._summary(place).last_transaction
+
+    def _is_outdated(
+        self,
+        place: PartitionId,
+        topic: Topic,
+        now: pb.InspectPartitionResponse | None,
+        round_number: int,
+    ) -> bool:
+        if place in self._lost:
+            return True
+        if self._epochs.get(place, topic.partition_epoch) < topic.partition_epoch:
+            return True
+        if now is None:
+            # The topic has just been deleted, which another round will report. If topics are being
+            # deleted all the time, the backup keeps its copy of this one instead.
+            return place in self._epochs and round_number < _ROUNDS_MAX // 2
+        then = self._summary(place)
+        return now.letters_digest != then.letters_digest or now.letters_end > then.next_offset
+
+    async def _inspect(
+        self, places: Iterable[PartitionId]
+    ) -> dict[PartitionId, pb.InspectPartitionResponse]:
+        found: dict[PartitionId, pb.InspectPartitionResponse] = {}
+
+        async def inspect(place: PartitionId) -> None:
+            with suppress(TopicNotFound):
+                found[place] = await self._calls.inspect(place)
+
+        await for_each(places, inspect, CALLS_AT_ONCE)
+        return found
+
+    async def _copy_whole(self, stage: str, places: dict[PartitionId, Topic]) -> None:
+        async def copy(place: PartitionId) -> None:
+            with suppress(TopicNotFound):  # The catalog will confirm that it was deleted.
+                self.copied[place] = await self._new_copy(place).run()
+                self._epochs[place] = places[place].partition_epoch
+            self._progress.partitions_done += 1
+
+        self._progress.begin(stage, len(places))
+        await for_each(places, copy, COPIES_AT_ONCE)
+
+    async def _copy_new_partitions(self, catalog: ClusterCatalog) -> None:
+        """Copies the partitions that appeared during the backup and have received no letters.
+
+        They hold nothing that an earlier capture lacks, so any later moment will do. Leaving them
+        out of the rounds lets those end while topics are being created all the time. Topics that
+        have been deleted since are removed from the catalog.
+        """
+        places = places_of(catalog.rows.topics)
+        if not (new := {place: t for place, t in places.items() if place not in self.copied}):
+            return
+        await self._copy_whole("copying new partitions", new)
+        if failed := {place.topic_id for place in new if place not in self.copied}:
+            present = (await self._calls.catalog(("topics",))).rows.topics
+            deleted = failed - {topic.topic_id for topic in present}
+            remaining = [topic for topic in catalog.rows.topics if topic.topic_id not in deleted]
+            del catalog.rows.topics[:]
+            catalog.rows.topics.extend(remaining)
+
+    async def _capture(self, places: dict[PartitionId, Topic], machine_version: int) -> None:
+        """If there are too many to keep open, the earlier ones are copied while letters wait."""
+
+        async def capture(place: PartitionId) -> None:
+            if (earlier := self._open.pop(place, None)) is not None:
+                await earlier.release()
+            self._lost.add(place)
+            copy = self._new_copy(place)
+            with suppress(TopicNotFound):
+                self._held[place] = None
+                await copy.capture(holds_letters=True)
+                self._open[place], self._epochs[place] = copy, places[place].partition_epoch
+                self._lost.remove(place)
+                self._since_commit_hold.add(place)
+
+        is_current = machine_version >= features.MANY_CAPTURES
+        open_max = OPEN_CAPTURES_MAX if is_current else _OPEN_CAPTURES_MAX_BEFORE
+        waiting = list(places)
+        while waiting:
+            part, waiting = waiting[-open_max:], waiting[:-open_max]
+            others = [place for place in self._open if place not in part]
+            await self._copy_open(others[: max(0, len(others) + len(part) - open_max)])
+            await for_each(part, capture, CALLS_AT_ONCE)
+
+    async def _copy_open(self, places: list[PartitionId]) -> None:
+        async def copy(place: PartitionId) -> None:
+            copied = None
+            with suppress(TopicNotFound):
+                copied = await self._open[place].finish()
+            del self._open[place]
+            if copied is None:
+                self._lost.add(place)
+            else:
+                self.copied[place] = copied
+            self._progress.partitions_done += 1
+
+        if places:
+            self._progress.begin("copying changes", len(places))
+            await for_each(places, copy, COPIES_AT_ONCE)
+
+    async def _hold(self, places: Iterable[PartitionId]) -> None:
+        """Also repeats earlier holds, which a new leader or another backup may have ended."""
+        self._held.update(dict.fromkeys(places))
+        await self._change_holds(pb.LETTER_HOLD_RENEW)
+
+    async def _release_holds(self) -> None:
+        await self._change_holds(pb.LETTER_HOLD_RELEASE)
+
+    async def _change_holds(self, hold: pb.LetterHold) -> None:
+        """A hold only helps the rounds to end, so a failure does no harm."""
+
+        async def change(place: PartitionId) -> None:
+            with suppress(QuorumqError):
+                await self._calls.inspect(place, hold)
+
+        async with self._holding:
+            await for_each(list(self._held), change, CALLS_AT_ONCE)
+            if hold == pb.LETTER_HOLD_RELEASE:
+                self._held.clear()
+
+    async def _keep_renewing(self) -> None:
+        while True:
+            await asyncio.sleep(_RENEW_EVERY_S)
+            await self._change_holds(pb.LETTER_HOLD_RENEW)
+            await for_each(list(self._open.values()), PartitionCopy.keep_alive, CALLS_AT_ONCE)
+
+
+def _kept_changing(topics: Iterable[Topic], *, is_upgrading: bool) -> BackupFailed:
+    names = sorted({topic.name for topic in topics})
+    more = len(names) - _NAMED_TOPICS_MAX
+    shown = ", ".join(names[:_NAMED_TOPICS_MAX]) + (f" and {more} more" if more > 0 else "")
+    advice = "run it again to continue"
+    if not names:
+        text = f"no backup was written, because commits could not be held long enough; {advice}"
+        return BackupFailed("UNAVAILABLE", text)
+    if is_upgrading:
+        advice = "dead-letter exchanges can be paused only once all nodes have been upgraded"
+    return BackupFailed(
+        "UNAVAILABLE",
+        f"no backup was written, because {shown} kept receiving dead letters or transactions, or"
+        f" changing leaders; {advice}",
+    )

@@ -1,0 +1,235 @@
+"""Decides what a backup must contain, and names whatever it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from node.cli.backup.errors import BackupDamaged
+from node.cli.backup.manifest import Manifest
+from node.cli.backup.topology import dead_letter_exchanges, kept_topology
+from node.store.metadata.objects.model import NODE_KIND, QUEUE_KIND
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.v1.backup_pb2 import BackupCatalog, BackupInventory, InventoryItem
+from node.v1.objects_pb2 import QueueDefinition, StoredObject
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+
+# Backups store these kinds, so they never change.
+_TOPIC, _SUBSCRIPTION, _OBJECT = "topic", "subscription", "object"
+_EXCHANGE, _BINDING, _TARGET = "exchange", "binding", "dead-letter target"
+
+_DELETED = "was deleted during the backup"
+_BEING_RESTORED = "was still being restored"
+_NAMED_MAX = 100
+
+_Items = dict[tuple[str, int], InventoryItem]  # by kind and number
+
+
+def kept_rows(catalog: BackupCatalog) -> BackupCatalog:
+    """Returns the rows that belong in a backup."""
+    rows = BackupCatalog()
+    rows.CopyFrom(catalog)
+    del rows.topics[:], rows.subscriptions[:], rows.objects[:]
+    rows.topics.extend(topic for topic in catalog.topics if not topic.is_hidden)
+    numbers = {topic.number for topic in rows.topics}
+    rows.subscriptions.extend(row for row in catalog.subscriptions if row.topic in numbers)
+    topic_ids = {"", *(topic.topic_id for topic in rows.topics)}
+    subscription_ids = {"", *(row.subscription_id for row in rows.subscriptions)}
+    rows.objects.extend(
+        row
+        for row in catalog.objects
+        if row.topic_id in topic_ids
+        and row.subscription_id in subscription_ids
+        and row.kind != NODE_KIND  # These describe the nodes of this cluster.
+        and (row.topic_id or row.kind != QUEUE_KIND)  # These exist in a node's memory only.
+    )
+    exchanges, bindings = kept_topology(rows, subscription_ids)
+    del rows.exchanges[:], rows.bindings[:]
+    rows.exchanges.extend(exchanges)
+    rows.bindings.extend(bindings)
+    return rows
+
+
+def take_inventory(first: BackupCatalog, last: BackupCatalog) -> BackupInventory:
+    """Lists what the catalog held at the end of a backup, and what it had lost since the start."""
+    items = _items(kept_rows(last))
+    # An exchange that is not durable may cease to belong in a backup without being deleted.
+    present = {(_EXCHANGE, row.number) for row in last.exchanges}
+    present.update((_BINDING, row.number) for row in last.bindings)
+    for key, item in _items(kept_rows(first)).items():
+        if key not in items and key not in present and item.kind != _TARGET:
+            item.omission = _DELETED
+            items[key] = item
+    for topic in last.topics:
+        if topic.is_hidden:
+            items[_TOPIC, topic.number] = InventoryItem(
+                kind=_TOPIC, number=topic.number, name=topic.name, omission=_BEING_RESTORED
+            )
+    return BackupInventory(items=items.values())
+
+
+def left_out(catalog: BackupCatalog) -> list[str]:
+    """Describes what a backup omits deliberately."""
+    return [f"{_shown(item)} {item.omission}" for item in catalog.inventory.items if item.omission]
+
+
+def check_complete(backup: Manifest, catalog: BackupCatalog) -> None:
+    """Raises BackupDamaged unless the backup has all that its inventory or catalog lists."""
+    recorded = {(one.kind, one.number): one for one in catalog.inventory.items if not one.omission}
+    expected = recorded or _items(catalog)
+    copied = {topic.topic_id: len(topic.partitions) for topic in backup.topics}
+    restorable = BackupCatalog()
+    restorable.CopyFrom(catalog)
+    for topic in restorable.topics:
+        topic.partitions = min(topic.partitions, copied.get(topic.topic_id, 0))
+        topic.is_hidden = not topic.partitions
+    _raise_if_missing(backup, "its catalog", list(_lacking(expected, kept_rows(restorable))))
+    listed = [(topic.name, topic.topic_id, len(topic.partitions)) for topic in backup.topics]
+    if listed != [(topic.name, topic.topic_id, topic.partitions) for topic in catalog.topics]:
+        raise BackupDamaged("the manifest and the catalog list different topics")
+
+
+def check_against_cluster(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) -> None:
+    """Raises BackupDamaged if the backup's cluster has something older that the backup lacks.
+
+    This also exposes backups without an inventory, which agree with their own catalogs even if
+    they have left a topic out.
+    """
+    expected = _items(kept_rows(_existing_at(backup, catalog, live)))
+    for key in [key for key in expected if key[0] == _TARGET]:
+        del expected[key]  # The setting may be newer than the backup.
+    for item in expected.values():
+        item.partitions = 0  # So may the partitions.
+    _raise_if_missing(backup, "the cluster", list(_lacking(expected, catalog)))
+
+
+def absent_targets(
+    catalog: BackupCatalog, topics: Collection[int], live: BackupCatalog
+) -> list[str]:
+    """Describes the dead-letter targets that these topics will lack if restored by themselves."""
+    topic_ids = {row.topic_id for row in catalog.topics if row.number in topics}
+    after = BackupCatalog(
+        topics=(*live.topics, *(row for row in catalog.topics if row.number in topics)),
+        objects=(*live.objects, *(row for row in catalog.objects if row.topic_id in topic_ids)),
+        exchanges=live.exchanges,
+    )
+    restored = {row.number for row in catalog.subscriptions if row.topic in topics}
+    absent = restored - {number for number, _ in _dead_letter_targets(catalog, after)}
+    items = _items(catalog)
+    return [_shown(items[_TARGET, n]) for n in sorted(absent) if (_TARGET, n) in items]
+
+
+def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) -> BackupCatalog:
+    """Returns the rows of the live catalog that certainly existed when the backup was made.
+
+    Rows are numbered in the order of their creation. The start time comes from the clock of
+    another machine, so it is used only if there is no inventory to supply the last numbers.
+    """
+    last: dict[str, int] = {}
+    for kind, number in (*_items(catalog), *((i.kind, i.number) for i in catalog.inventory.items)):
+        last[kind] = max(last.get(kind, 0), number)
+    omitted = {(item.kind, item.number) for item in catalog.inventory.items if item.omission}
+
+    def existed(kind: str, number: int, created_at_ms: int) -> bool:
+        is_recorded = number <= last.get(kind, 0) or not catalog.HasField("inventory")
+        return is_recorded and created_at_ms < backup.began_at_ms and (kind, number) not in omitted
+
+    subscriptions = [
+        row for row in live.subscriptions if existed(_SUBSCRIPTION, row.number, row.created_at_ms)
+    ]
+    # A restored topic has the creation time of its original, so it needs further evidence.
+    older = {row.topic for row in subscriptions}
+    older.update(row.number for row in live.topics if row.number <= last.get(_TOPIC, 0))
+    return BackupCatalog(
+        topics=(
+            row
+            for row in live.topics
+            if existed(_TOPIC, row.number, row.created_at_ms)
+            and (not row.restored_by or row.number in older)
+        ),
+        subscriptions=subscriptions,
+        objects=(
+            row
+            for row in live.objects
+            if row.kind == QUEUE_KIND and existed(_kind_of(row), row.number, row.created_at_ms)
+        ),
+        exchanges=(
+            row for row in live.exchanges if row.is_durable and row.number <= last.get(_EXCHANGE, 0)
+        ),
+        bindings=(row for row in live.bindings if row.number <= last.get(_BINDING, 0)),
+    )
+
+
+def _lacking(expected: _Items, rows: BackupCatalog) -> Iterator[str]:
+    found = _items(rows)
+    for key, item in expected.items():
+        if key not in found:
+            yield _shown(item)
+        elif count := max(0, item.partitions - found[key].partitions):
+            yield f"{count} of the {item.partitions} partitions of {_shown(item)}"
+
+
+def _raise_if_missing(backup: Manifest, source: str, missing: list[str]) -> None:
+    if missing:
+        more = len(missing) - _NAMED_MAX
+        shown = "; ".join([*missing[:_NAMED_MAX], *([f"{more} more"] if more > 0 else [])])
+        raise BackupDamaged(
+            f"backup {backup.backup_id} is incomplete. Compared with {source}, it lacks {shown}"
+        )
+
+
+def _items(rows: BackupCatalog) -> _Items:
+    items = [
+        InventoryItem(kind=_TOPIC, number=row.number, name=row.name, partitions=row.partitions)
+        for row in rows.topics
+    ]
+
+    def add(kind: str, number: int, name: str) -> None:
+        items.append(InventoryItem(kind=kind, number=number, name=name))
+
+    topics = {row.number: row.name for row in rows.topics}
+    names = {row.number: f"{row.name} of {topics.get(row.topic)}" for row in rows.subscriptions}
+    for number, name in names.items():
+        add(_SUBSCRIPTION, number, name)
+    for stored in rows.objects:
+        add(_kind_of(stored), stored.number, _name_of(stored))
+    for exchange in rows.exchanges:
+        add(_EXCHANGE, exchange.number, f"{exchange.namespace}/{exchange.name}")
+    for row in rows.bindings:
+        ends = f"{row.namespace}/{row.source} to {row.destination}"
+        add(_BINDING, row.number, f"from {ends} with key {row.routing_key!r}")
+    for number, target in _dead_letter_targets(rows, rows):
+        add(_TARGET, number, f"{target} of subscription {names[number]}")
+    return {(item.kind, item.number): item for item in items}
+
+
+def _dead_letter_targets(rows: BackupCatalog, among: BackupCatalog) -> Iterator[tuple[int, str]]:
+    """Yields the number of each subscription whose target is in `among`, and that target."""
+    topics = {row.name for row in among.topics}
+    queues = topics | {_name_of(row) for row in among.objects if row.kind == QUEUE_KIND}
+    exchanges = {f"{row.namespace}/{row.name}" for row in among.exchanges}
+    routed = dead_letter_exchanges(rows)
+    for row in rows.subscriptions:
+        if (route := routed.get(row.number)) is None:
+            name = SubscriptionConfig.FromString(row.settings).dead_letter_topic
+            name, known = name if "/" in name else f"default/{name}", topics
+        elif route.exchange == DEFAULT_EXCHANGE:
+            name, known = f"{route.namespace}/{route.routing_key}", queues
+        else:
+            name, known = f"{route.namespace}/{route.exchange}", exchanges
+        if name in known:
+            yield row.number, name
+
+
+def _kind_of(row: StoredObject) -> str:
+    return f"{_OBJECT} {row.kind}"
+
+
+def _name_of(row: StoredObject) -> str:
+    """Returns a queue's name as its clients write it, which the row's name escapes."""
+    if row.kind != QUEUE_KIND:
+        return row.name
+    return f"{row.name.partition('/')[0]}/{QueueDefinition.FromString(row.value).name}"
+
+
+def _shown(item: InventoryItem) -> str:
+    return f"{item.kind.removeprefix(f'{_OBJECT} ')} {item.name}"

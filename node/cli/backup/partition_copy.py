@@ -1,0 +1,292 @@
+"""Copies one partition into a store, skipping what the store already has."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+from node.base.rpc import backup_methods as methods
+from node.cli.backup import manifest, reader
+from node.cli.backup.calls import BackupCalls
+from node.cli.backup.errors import BackupFailed
+from node.cli.backup.manifest import Chunk, PartitionFiles
+from node.cli.backup.store import BackupStore
+from node.cli.backup.transfer import Pace, TransferProgress
+from node.partition.machine import PartitionMachine
+from node.v1 import backup_pb2 as pb
+from quorumq.errors import QuorumqError
+
+CHUNK_BYTES = 8 << 20
+# A capture keeps its node from reclaiming disk space. Records never change, so after this long they
+# are read from the live partition. A capture is kept only if retention or compaction interferes.
+PINNED_S = 5.0
+_ATTEMPTS_MAX = 10
+_PROBES_MAX = 256
+
+
+@dataclass(frozen=True, slots=True)
+class CopiedPartition:
+    files: PartitionFiles
+    summary: pb.CapturePartitionResponse
+
+
+class _CaptureOutdated(Exception):
+    """What the capture refers to can no longer be read."""
+
+
+@contextmanager
+def _unless_lost() -> Iterator[None]:
+    """Ends the block early if the capture has expired or another node has become the leader."""
+    try:
+        yield
+    except QuorumqError as error:
+        if error.reason != "SESSION_EXPIRED":
+            raise
+
+
+class Destination:
+    """Writes to a store, and knows which chunks and blobs it holds."""
+
+    def __init__(self, store: BackupStore, progress: TransferProgress) -> None:
+        self.store = store
+        self.written_bytes = 0
+        self.names: set[str] = set()
+        self.chunks: defaultdict[str, list[Chunk]] = defaultdict(list)  # by folder
+        self._progress = progress
+
+    async def load(self) -> None:
+        for name in await asyncio.to_thread(self.intact_files):
+            self._add(name)
+
+    def intact_files(self) -> set[str]:
+        """Lists the files that have the size that their names state."""
+        files = self.store.files(manifest.RECORDS) | self.store.files(manifest.BLOBS)
+        return {
+            name
+            for name, file in files.items()
+            if manifest.is_data_file(name) and file.size == manifest.size_of(name)
+        }
+
+    async def put(self, name: str, data: bytes) -> None:
+        if name not in self.names:
+            await asyncio.to_thread(self.store.put, name, data)
+            self.written_bytes += len(data)
+            self._progress.moved_bytes += len(data)
+            self._add(name)
+
+    def _add(self, name: str) -> None:
+        self.names.add(name)
+        if (chunk := manifest.chunk_of(name)) is not None:
+            self.chunks[chunk.folder].append(chunk)
+
+
+class PartitionCopy:
+    """Captures a partition and copies it. After a leader change, `run` starts again with a new
+    capture, which finds the chunks of the earlier attempts in the store."""
+
+    def __init__(
+        self, calls: BackupCalls, destination: Destination, pace: Pace, place: pb.BackupPlace
+    ) -> None:
+        self._calls = calls
+        self._destination = destination
+        self._pace = pace
+        self._place = place
+        self._folder = manifest.chunk_folder(place.topic_id, place.partition)
+        self._capture_id = ""  # It is empty once the capture has been released.
+        self._pinned_s = PINNED_S
+        self._release_at = 0.0
+        self.summary = pb.CapturePartitionResponse()
+
+    async def run(self) -> CopiedPartition:
+        for _ in range(_ATTEMPTS_MAX):
+            with _unless_lost():
+                await self.capture(holds_letters=False)
+                try:
+                    return await self._copy()
+                except _CaptureOutdated:
+                    self._pinned_s = float("inf")
+                    await self.release()
+        raise self._unavailable()
+
+    async def capture(self, *, holds_letters: bool) -> None:
+        """Fixes the partition on its leader, until `finish` or `release`."""
+        for _ in range(_ATTEMPTS_MAX):
+            self._capture_id = secrets.token_hex(16)
+            request = pb.CapturePartitionRequest(
+                place=self._place, capture_id=self._capture_id, holds_letters=holds_letters
+            )
+            with _unless_lost():
+                self.summary = await self._calls.call(methods.CAPTURE_PARTITION, request)
+                return
+        raise self._unavailable()
+
+    async def finish(self) -> CopiedPartition | None:
+        """Copies exactly what `capture` has fixed. Returns None if that capture was lost."""
+        self._pinned_s = float("inf")
+        with _unless_lost(), suppress(_CaptureOutdated):
+            return await self._copy()
+        await self.release()
+        return None
+
+    async def read_state(self) -> PartitionMachine:
+        """Returns the partition's present state, and stores nothing."""
+        for _ in range(_ATTEMPTS_MAX):
+            await self.capture(holds_letters=False)
+            pieces = None
+            with _unless_lost(), suppress(_CaptureOutdated):
+                pieces = [await self._read_piece(n) for n in range(len(self.summary.pieces))]
+            await self.release()
+            if pieces is not None:
+                return await asyncio.to_thread(reader.parse_state, b"".join(pieces))
+        raise self._unavailable()
+
+    async def keep_alive(self) -> None:
+        """Uses the capture, so that it does not expire while it waits to be copied."""
+        if self._capture_id:
+            request = pb.InspectPartitionRequest(
+                place=self._place, capture_id=self._capture_id, offsets=[0]
+            )
+            with suppress(QuorumqError):  # `finish` notices a lost capture.
+                await self._calls.call(methods.INSPECT_PARTITION, request)
+
+    def _unavailable(self) -> BackupFailed:
+        return BackupFailed(
+            "UNAVAILABLE",
+            f"partition {self._place.partition} of topic {self._place.topic_id} kept changing its"
+            " leader; run the command again to continue",
+        )
+
+    async def _copy(self) -> CopiedPartition:
+        summary = self.summary
+        state = [await self._copy_piece(number) for number in range(len(summary.pieces))]
+        self._release_at = asyncio.get_running_loop().time() + self._pinned_s
+        ranges = list(zip(summary.ranges[::2], summary.ranges[1::2], strict=True))
+        stored = _StoredChunks(await self._reusable_chunks(ranges))
+        chunks: list[Chunk] = []
+        for offset, end in ranges:
+            while (offset := max(offset, chunks[-1].end if chunks else 0)) < end:
+                chunk = stored.containing(offset)
+                chunks.append(chunk or await self._copy_chunk(offset, stored.gap_end(offset, end)))
+        await self.release()
+        records = sum(end - first for first, end in ranges) - summary.compacted_records
+        files = PartitionFiles(state, [chunk.name for chunk in chunks], records)
+        return CopiedPartition(files, summary)
+
+    async def _copy_piece(self, number: int) -> str:
+        piece = self.summary.pieces[number]
+        name = manifest.blob_name(piece.size, piece.sha256)
+        if name not in self._destination.names:
+            await self._destination.put(name, await self._read_piece(number))
+        return name
+
+    async def _read_piece(self, number: int) -> bytes:
+        piece = self.summary.pieces[number]
+        request = pb.ExportStateRequest(
+            place=self._place, capture_id=self._capture_id, piece=number
+        )
+        data = b""
+        while len(data) < piece.size:
+            request.position = len(data)
+            part = (await self._calls.call(methods.EXPORT_STATE, request)).data
+            if not part:
+                break
+            data += part
+            await self._pace.spend(len(part))
+        if hashlib.sha256(data).hexdigest() != piece.sha256:
+            raise _CaptureOutdated  # Two leaders have each taken a capture with this id.
+        return data
+
+    async def _reusable_chunks(self, ranges: list[tuple[int, int]]) -> list[Chunk]:
+        """Returns the stored chunks that belong to the partition's present history.
+
+        Forced recovery, or a return to a copy of the data directories, gives offsets to other
+        records. Those were appended later than the ones in the chunk.
+        """
+        probes: list[tuple[Chunk, int]] = []
+        firsts = [first for first, _ in ranges]
+        for chunk in self._destination.chunks[self._folder]:
+            at = bisect_left(firsts, chunk.end) - 1
+            if at >= 0 and ranges[at][1] > chunk.first:
+                probes.append((chunk, min(chunk.end, ranges[at][1]) - 1))
+        reusable: list[Chunk] = []
+        for at in range(0, len(probes), _PROBES_MAX):
+            chunks, offsets = zip(*probes[at : at + _PROBES_MAX], strict=True)
+            request = pb.InspectPartitionRequest(
+                place=self._place, capture_id=self._capture_id, offsets=offsets
+            )
+            times = (await self._calls.call(methods.INSPECT_PARTITION, request)).append_times_ms
+            pairs = zip(chunks, times, strict=True)
+            reusable += (chunk for chunk, ms in pairs if chunk.first_ms <= ms <= chunk.last_ms)
+        return reusable
+
+    async def _copy_chunk(self, offset: int, end: int) -> Chunk:
+        """Stores the batches from the one that contains `offset` on, up to CHUNK_BYTES."""
+        data, digest = bytearray(), hashlib.sha256()
+        first = first_ms = last_ms = 0
+        while offset < end and len(data) < CHUNK_BYTES:
+            page = await self._read(offset, end)
+            batches = pb.BackupBatches.FromString(page).batches
+            if not batches:
+                raise _CaptureOutdated
+            if not data:
+                first, first_ms = batches[0].base_offset, batches[0].append_time_ms
+            for batch in batches:
+                last_ms = batch.append_time_ms
+                if batch.base_offset > offset or last_ms > self.summary.wall_time_ms:
+                    raise _CaptureOutdated
+                offset = batch.base_offset + batch.record_count
+            data += page
+            digest.update(page)
+            await self._pace.spend(len(page), batches=len(batches))
+        numbers = "-".join(map(str, (first, offset, first_ms, last_ms, len(data))))
+        chunk = manifest.chunk_of(f"{self._folder}{numbers}-{digest.hexdigest()}")
+        assert chunk is not None, f"{self._folder} is not the folder of a partition"
+        await self._destination.put(chunk.name, bytes(data))
+        return chunk
+
+    async def _read(self, offset: int, end: int) -> bytes:
+        if asyncio.get_running_loop().time() > self._release_at:
+            await self.release()
+        request = pb.ExportRecordsRequest(
+            place=self._place,
+            capture_id=self._capture_id,
+            first_offset=offset,
+            end_offset=end,
+            compaction_serial=self.summary.compaction_serial,
+        )
+        return (await self._calls.call(methods.EXPORT_RECORDS, request)).batches
+
+    async def release(self) -> None:
+        capture_id, self._capture_id = self._capture_id, ""
+        if capture_id:
+            request = pb.InspectPartitionRequest(
+                place=self._place, capture_id=capture_id, releases_capture=True
+            )
+            with suppress(QuorumqError):  # It also expires by itself.
+                await self._calls.call(methods.INSPECT_PARTITION, request)
+
+
+class _StoredChunks:
+    """Finds chunks by offset. Those of concurrent backups may overlap."""
+
+    def __init__(self, chunks: list[Chunk]) -> None:
+        self._chunks: list[Chunk] = []  # Both `first` and `end` rise.
+        for chunk in sorted(chunks, key=lambda chunk: (chunk.first, -chunk.end)):
+            if not self._chunks or chunk.end > self._chunks[-1].end:
+                self._chunks.append(chunk)
+        self._firsts = [chunk.first for chunk in self._chunks]
+
+    def containing(self, offset: int) -> Chunk | None:
+        at = bisect_right(self._firsts, offset) - 1
+        return self._chunks[at] if at >= 0 and offset < self._chunks[at].end else None
+
+    def gap_end(self, offset: int, end: int) -> int:
+        """Returns where the next chunk begins, or `end` if that is sooner."""
+        at = bisect_right(self._firsts, offset)
+        return min([end, *self._firsts[at : at + 1]])

@@ -1,0 +1,375 @@
+"""Restores a backup into a running cluster.
+
+Topics stay hidden until all of them are complete. Each step is idempotent and the cluster holds all
+progress, so an interrupted restore continues when it is run again, from any machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from google.protobuf.message import Message
+
+from node.base.records.sparse import shrunk
+from node.base.rpc import backup_methods as methods
+from node.cli.backup import inventory, reader
+from node.cli.backup.calls import BackupCalls, ClusterCatalog
+from node.cli.backup.errors import BackupFailed
+from node.cli.backup.manifest import Manifest, TopicFiles
+from node.cli.backup.store import BackupStore
+from node.cli.backup.topology import restored_bindings
+from node.cli.backup.transfer import Pace, TransferProgress, for_each
+from node.cli.backup.translation import Translation
+from node.cli.backup.verify import verify
+from node.partition.machine import PartitionMachine
+from node.store.metadata.objects.model import SCHEDULE_KIND
+from node.store.metadata.restore.commands import restore_mark
+from node.v1 import backup_pb2 as pb
+from node.v1.catalog_pb2 import Topic
+from quorumq.v1.admin_pb2 import TopicConfig
+
+Row = TypeVar("Row", bound=Message)
+
+# The old cluster went on issuing producer ids after the backup. None of them is issued again.
+PRODUCER_ID_MARGIN = 1 << 32
+_AT_ONCE = 4
+_PAGE_BYTES, _PAGE_BATCHES, _PAGE_ROWS = 1 << 20, 1_000, 200
+_STALLS_MAX = 100
+_NEEDS_EMPTY_CLUSTER = "A whole backup needs a cluster without topics; --topic restores single ones"
+
+
+@dataclass(slots=True)
+class RestoredTopic:
+    """Follows one topic through a restore. `row` has the new name and replication factor."""
+
+    files: TopicFiles
+    row: Topic
+    was_restored: bool = False  # by an earlier run
+    topic_id: str = ""
+    subscription_ids: dict[str, str] = field(default_factory=dict)
+
+
+class BackupRestore:
+    """Restores the whole backup, or the topics in `names`, which maps their names to new ones."""
+
+    def __init__(
+        self,
+        calls: BackupCalls,
+        store: BackupStore,
+        backup: Manifest,
+        *,
+        names: Mapping[str, str],
+        replication_factor: int | None,
+        clears_retention: bool,
+        pace: Pace,
+        progress: TransferProgress,
+    ) -> None:
+        self.warnings: list[str] = []
+        self._calls = calls
+        self._store = store
+        self._backup = backup
+        self._names = names
+        self._replication_factor = replication_factor
+        self._clears_retention = clears_retention
+        self._pace = pace
+        self._progress = progress
+        self._restore_id = f"{backup.backup_id}/topic" if names else backup.backup_id
+        self._catalog = pb.BackupCatalog()
+
+    async def run(self) -> list[RestoredTopic]:
+        self._catalog = await asyncio.to_thread(reader.read_catalog, self._store, self._backup)
+        target = await self._calls.catalog(("topics", "objects", "exchanges"))
+        self._warn_of_omissions(target)
+        topics = self._plan(target)
+        pending = [topic for topic in topics if not topic.was_restored]
+        if topics and not pending:
+            return topics
+        files = [topic.files for topic in pending]
+        known_producers = await verify(self._store, self._backup, files, self._progress)
+        await for_each(pending, self._begin, _AT_ONCE)
+        producer_ids = await self._import_producers(known_producers)
+        await self._import_partitions(pending, producer_ids)
+        # Once a topic is visible the users are in place, and may have been changed since.
+        is_whole = not self._names and len(pending) == len(topics)
+        if is_whole:
+            await self._import_security()
+        await self._import_objects(pending, includes_unowned=is_whole)
+        await self._import_topology(pending, includes_exchanges=is_whole)
+        await for_each(pending, self._publish, _AT_ONCE)
+        return topics
+
+    def _warn_of_omissions(self, target: ClusterCatalog) -> None:
+        if not self._names:
+            self.warnings += (
+                f"not in the backup: {one}" for one in inventory.left_out(self._catalog)
+            )
+            return
+        numbers = {row.number for row in self._catalog.topics if row.name in self._names}
+        self.warnings += (
+            f"the cluster lacks the {one}. Dead letters wait for a missing topic, but an exchange"
+            " drops those that it cannot route"
+            for one in inventory.absent_targets(self._catalog, numbers, target.rows)
+        )
+
+    def _plan(self, target: ClusterCatalog) -> list[RestoredTopic]:
+        """Raises BackupFailed if the cluster has something that is in the way."""
+        if self._backup.machine_version > target.machine_version:
+            raise BackupFailed(
+                "FEATURE_NOT_ENABLED",
+                f"the backup has machine version {self._backup.machine_version} and the cluster"
+                f" {target.machine_version}; upgrade all nodes first",
+            )
+        if (self._replication_factor or 0) > target.active_nodes:
+            text = f"the cluster has {target.active_nodes} active nodes"
+            raise BackupFailed("NOT_ENOUGH_NODES", text)
+        existing = {row.name: row for row in target.rows.topics}
+        topics = []
+        for files, row in zip(self._backup.topics, self._catalog.topics, strict=True):
+            if self._names and row.name not in self._names:
+                continue
+            row.name = self._names.get(row.name, row.name)
+            there = existing.pop(row.name, None)
+            if there is None:
+                self._choose_replication(row, target.active_nodes)
+                self._choose_retention(row)
+                if row.pending_partitions:
+                    self.warnings.append(
+                        f"{row.name} gets {row.partitions} partitions, because the change to"
+                        f" {row.pending_partitions} had not finished when the backup ended"
+                    )
+            elif there.restored_by == restore_mark(self._restore_id, row.topic_id):
+                row.replication_factor = there.replication_factor
+            else:
+                advice = "Use --as to restore it under another name"
+                raise _in_the_way(there, advice if self._names else _NEEDS_EMPTY_CLUSTER)
+            topics.append(RestoredTopic(files, row, there is not None and not there.is_hidden))
+        is_started = any(topic.was_restored for topic in topics)
+        if existing and not self._names and not is_started:
+            raise _in_the_way(existing[min(existing)], _NEEDS_EMPTY_CLUSTER)
+        return topics
+
+    def _choose_replication(self, row: Topic, active_nodes: int) -> None:
+        """The settings hold the pending factor; see node/store/metadata/topics/replication.py."""
+        config = TopicConfig.FromString(row.settings)
+        wanted = self._replication_factor or max(row.replication_factor, config.replication_factor)
+        factor = min(wanted, active_nodes)
+        if factor < row.replication_factor and factor < wanted:
+            self.warnings.append(
+                f"{row.name} gets replication factor {factor} instead of {wanted}, because the"
+                " cluster has too few nodes. It gets the other replicas when the cluster has grown"
+            )
+        config.ClearField("replication_factor")
+        if factor < wanted:
+            config.replication_factor = wanted
+        row.replication_factor = factor
+        row.settings = config.SerializeToString(deterministic=True)
+
+    def _choose_retention(self, row: Topic) -> None:
+        """Records keep their append times, so retention may delete them at once."""
+        config = TopicConfig.FromString(row.settings)
+        if self._clears_retention:
+            config.ClearField("retention_ms")
+            row.settings = config.SerializeToString(deterministic=True)
+        elif 0 < config.retention_ms < time.time() * 1000 - self._backup.began_at_ms:
+            self.warnings.append(
+                f"the backup is older than the retention_ms of {row.name}, so its records expire at"
+                " once. To keep them, restore it with --clear-retention"
+            )
+
+    async def _begin(self, topic: RestoredTopic) -> None:
+        rows = [row for row in self._catalog.subscriptions if row.topic == topic.row.number]
+        for page in list(_pages(rows, _PAGE_ROWS)) or [[]]:
+            request = pb.BeginRestoreRequest(
+                backup_id=self._restore_id, topic=topic.row, subscriptions=page
+            )
+            response = await self._calls.call(methods.BEGIN_RESTORE, request)
+            if not response.topic.is_hidden:
+                text = f"another command has just restored {topic.row.name}"
+                raise BackupFailed("OPERATION_CONFLICT", text)
+            topic.topic_id = response.topic.topic_id
+            old_ids = (row.subscription_id for row in page)
+            topic.subscription_ids.update(zip(old_ids, response.subscription_ids, strict=True))
+
+    async def _import_producers(self, known_to_topics: set[int]) -> dict[int, int]:
+        """Returns the ids that the named producers have in the new cluster, by their old ids."""
+        rows = [
+            row
+            for row in self._catalog.producers
+            if not self._names or row.producer_id in known_to_topics
+        ]
+        next_id = self._catalog.next_producer_id + PRODUCER_ID_MARGIN
+        new_ids: list[int] = []
+        for page in list(_pages(rows, _PAGE_ROWS)) or [[]]:
+            imported = await self._import(
+                pb.BackupCatalog(producers=page, next_producer_id=next_id)
+            )
+            new_ids += imported.producer_ids
+        return dict(zip((row.producer_id for row in rows), new_ids, strict=True))
+
+    async def _import_security(self) -> None:
+        for table in ("users", "tokens", "acls", "quotas"):
+            for page in _pages(getattr(self._catalog, table), _PAGE_ROWS):
+                rows = pb.BackupCatalog()
+                getattr(rows, table).extend(page)
+                self.warnings += (
+                    f"user {name} exists already and keeps its present password, tokens and rights"
+                    for name in (await self._import(rows)).existing_users
+                )
+
+    async def _import_objects(self, topics: list[RestoredTopic], *, includes_unowned: bool) -> None:
+        """Binds the objects to the new ids. One that has its topic's name is renamed with it.
+
+        A renamed topic gets no schedules, whose ids belong to those of the original."""
+        by_old_id = {topic.files.topic_id: topic for topic in topics}
+        rows = []
+        for row in self._catalog.objects:
+            if (topic := by_old_id.get(row.topic_id)) is not None:
+                if row.kind == SCHEDULE_KIND and topic.row.name != topic.files.name:
+                    continue
+                row.name = topic.row.name if row.name == topic.files.name else row.name
+                row.topic_id = topic.topic_id
+                row.subscription_id = topic.subscription_ids.get(row.subscription_id, "")
+            if topic is not None or (includes_unowned and not row.topic_id):
+                rows.append(row)
+        for page in _pages(rows, _PAGE_ROWS):
+            self.warnings += (
+                f"{name} exists already and keeps its present definition"
+                for name in (await self._import(pb.BackupCatalog(objects=page))).existing_objects
+            )
+
+    async def _import_topology(
+        self, topics: list[RestoredTopic], *, includes_exchanges: bool
+    ) -> None:
+        """A renamed topic gets no bindings, so that it does not receive the original's messages."""
+        for exchanges in _pages(self._catalog.exchanges if includes_exchanges else [], _PAGE_ROWS):
+            imported = await self._import(pb.BackupCatalog(exchanges=exchanges))
+            self.warnings += (
+                f"{name} exists already and keeps its present definition"
+                for name in imported.existing_objects
+            )
+        ids: dict[str, str] = {}
+        for topic in topics:
+            if topic.row.name == topic.files.name:
+                ids.update(topic.subscription_ids)
+        rows = restored_bindings(self._catalog, ids, includes_exchanges=includes_exchanges)
+        for bindings in _pages(rows, _PAGE_ROWS):
+            await self._import(pb.BackupCatalog(bindings=bindings))
+
+    async def _import(self, rows: pb.BackupCatalog) -> pb.ImportCatalogResponse:
+        request = pb.ImportCatalogRequest(backup_id=self._restore_id, rows=rows.SerializeToString())
+        return await self._calls.call(methods.IMPORT_CATALOG, request)
+
+    async def _import_partitions(
+        self, topics: list[RestoredTopic], producer_ids: dict[int, int]
+    ) -> None:
+        async def restore(item: tuple[RestoredTopic, Translation, int]) -> None:
+            topic, translation, number = item
+            await self._import_partition(topic, number, translation)
+            self._progress.partitions_done += 1
+
+        by_id = {row.subscription_id: row for row in self._catalog.subscriptions}
+        items = []
+        for topic in topics:
+            rows = [by_id[old_id] for old_id in topic.subscription_ids]
+            translation = Translation(rows, topic.subscription_ids, producer_ids)
+            items += [(topic, translation, number) for number in range(topic.row.partitions)]
+        self._progress.begin("restoring", len(items))
+        await for_each(items, restore, _AT_ONCE)
+
+    async def _import_partition(
+        self, topic: RestoredTopic, partition: int, translation: Translation
+    ) -> None:
+        place = pb.BackupPlace(topic_id=topic.topic_id, partition=partition)
+        files = topic.files.partitions[partition]
+        status = await self._send(pb.ImportPartitionRequest(place=place))
+        if status.is_complete:
+            return
+        machine = await asyncio.to_thread(reader.read_state, self._store, files)
+        added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
+        older_below = added_by[-1].next_subscription if added_by else 0
+        await asyncio.to_thread(translation.end_unfinished, machine, older_below)
+        chunks = reader.read_batches(self._store, files, machine.live_ranges(), status.next_offset)
+        while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
+            for batch in batches:
+                translation.translate_batch(batch)
+            if machine.compacted:
+                await asyncio.to_thread(_drop_compacted, machine, batches)
+            for page in _pages(batches, _PAGE_BATCHES):
+                await self._send_batches(place, page)
+        state = await asyncio.to_thread(translation.translate_state, machine)
+        for number, at in enumerate(range(0, len(state), _PAGE_BYTES)):
+            part = state[at : at + _PAGE_BYTES]
+            await self._pace.spend(len(part))
+            await self._send(pb.ImportPartitionRequest(place=place, state=part, state_part=number))
+        sha256 = hashlib.sha256(state).hexdigest()
+        await self._send(pb.ImportPartitionRequest(place=place, state_sha256=sha256))
+
+    async def _send_batches(self, place: pb.BackupPlace, page: list[pb.BackupBatch]) -> None:
+        """Repeats the request while a busy or deposed leader stores only some of the batches."""
+        data = pb.BackupBatches(batches=page).SerializeToString()
+        await self._pace.spend(len(data), batches=len(page))
+        for stalls in range(_STALLS_MAX):
+            status = await self._send(pb.ImportPartitionRequest(place=place, batches=data))
+            if status.next_offset > page[-1].base_offset:
+                self._progress.moved_bytes += len(data)
+                return
+            await asyncio.sleep(0.01 * stalls)
+        raise BackupFailed("UNAVAILABLE", "the cluster stores no more records; run it again")
+
+    async def _send(self, request: pb.ImportPartitionRequest) -> pb.ImportPartitionResponse:
+        return await self._calls.call(methods.IMPORT_PARTITION, request)
+
+    async def _publish(self, topic: RestoredTopic) -> None:
+        request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.row.name)
+        await self._calls.call(methods.END_RESTORE, request)
+
+
+async def unfinished_topics(calls: BackupCalls) -> list[Topic]:
+    """Returns the hidden topics of restores that are running or were interrupted."""
+    return [row for row in (await calls.catalog(("topics",))).rows.topics if row.is_hidden]
+
+
+async def discard(calls: BackupCalls, topic: Topic) -> None:
+    request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.name, discards=True)
+    await calls.call(methods.END_RESTORE, request)
+
+
+def _drop_compacted(machine: PartitionMachine, batches: list[pb.BackupBatch]) -> None:
+    """Cuts out the records that were compacted or aborted, but whose space was not yet freed."""
+    for batch in batches:
+        first, count = batch.base_offset, batch.record_count
+        if machine.live_offset(first) >= first + count:
+            batch.batch = b""
+        elif removed := machine.compacted.bits(first, count):
+            batch.batch = shrunk(batch.batch, removed) or batch.batch
+
+
+def _in_the_way(topic: Topic, advice: str) -> BackupFailed:
+    if not topic.is_hidden:
+        return BackupFailed("ALREADY_EXISTS", f"the cluster has a topic {topic.name}. {advice}")
+    backup_id = topic.restored_by.split()[1].partition("/")[0]
+    return BackupFailed(
+        "OPERATION_CONFLICT",
+        f"another restore of {topic.name} is unfinished. Repeat that command with --backup"
+        f" {backup_id}, or run `quorumq backup abort`",
+    )
+
+
+def _pages(rows: Sequence[Row], count_max: int) -> Iterator[list[Row]]:
+    """Yields runs of at most `count_max` rows and _PAGE_BYTES, or of one larger row."""
+    page: list[Row] = []
+    size = 0
+    for row in rows:
+        row_bytes = row.ByteSize()
+        if page and (len(page) == count_max or size + row_bytes > _PAGE_BYTES):
+            yield page
+            page, size = [], 0
+        page.append(row)
+        size += row_bytes
+    if page:
+        yield page

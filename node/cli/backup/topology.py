@@ -1,0 +1,93 @@
+"""Selects the exchanges and bindings that a backup keeps, and those that a restore brings back."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from node.store.metadata.routing.model import PREDECLARED
+from node.store.metadata.topics.subscription_settings import effective_config
+from node.v1.backup_pb2 import BackupCatalog
+from node.v1.routing_pb2 import StoredBinding, StoredExchange
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+
+
+class DeadLetterRoute(NamedTuple):
+    namespace: str
+    exchange: str
+    routing_key: str  # It is empty if the messages keep their own.
+
+
+def dead_letter_exchanges(catalog: BackupCatalog) -> dict[int, DeadLetterRoute]:
+    """Returns where queues publish their dead letters, by the numbers of their subscriptions."""
+    namespaces = {row.number: row.name.partition("/")[0] for row in catalog.topics}
+    routes = {}
+    for row in catalog.subscriptions:
+        config = effective_config(SubscriptionConfig.FromString(row.settings))
+        if row.topic in namespaces and config.HasField("dead_letter_exchange"):
+            routes[row.number] = DeadLetterRoute(
+                namespaces[row.topic], config.dead_letter_exchange, config.dead_letter_routing_key
+            )
+    return routes
+
+
+def _passed_by_dead_letters(catalog: BackupCatalog) -> set[tuple[str, str]]:
+    """Returns the exchanges that the dead letters of these subscriptions can pass through."""
+    following: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    for row in catalog.exchanges:
+        following[row.namespace, row.name] += (*row.alternate, *row.default_alternate)
+    for binding in catalog.bindings:
+        if not binding.queue_key:
+            following[binding.namespace, binding.source].append(binding.destination)
+    reached = {(one.namespace, one.exchange) for one in dead_letter_exchanges(catalog).values()}
+    waiting = list(reached)
+    while waiting:
+        namespace, name = waiting.pop()
+        added = {(namespace, other) for other in following[namespace, name]} - reached
+        reached |= added
+        waiting += added
+    return reached
+
+
+def kept_topology(
+    catalog: BackupCatalog, subscription_ids: Collection[str]
+) -> tuple[list[StoredExchange], list[StoredBinding]]:
+    """Returns the durable exchanges, and their bindings to each other and to these queues.
+
+    An exchange on a route of dead letters is kept even if it is not durable. Otherwise a restored
+    queue would drop its expired messages before any client could declare the exchange again.
+    """
+    passed = _passed_by_dead_letters(catalog)
+    exchanges = [
+        row for row in catalog.exchanges if row.is_durable or (row.namespace, row.name) in passed
+    ]
+    names = {(row.namespace, row.name) for row in exchanges}
+
+    def is_kept(namespace: str, exchange: str) -> bool:
+        return exchange in PREDECLARED or (namespace, exchange) in names
+
+    def has_destination(row: StoredBinding) -> bool:
+        if not row.queue_key:
+            return is_kept(row.namespace, row.destination)
+        return bool(row.subscription_id) and row.subscription_id in subscription_ids
+
+    return exchanges, [
+        row
+        for row in catalog.bindings
+        if is_kept(row.namespace, row.source) and has_destination(row)
+    ]
+
+
+def restored_bindings(
+    catalog: BackupCatalog, subscription_ids: Mapping[str, str], *, includes_exchanges: bool
+) -> list[StoredBinding]:
+    """Returns the bindings to these queues with their new ids, and perhaps those to exchanges."""
+    rows = []
+    for row in catalog.bindings:
+        if row.subscription_id in subscription_ids:
+            row.subscription_id = subscription_ids[row.subscription_id]
+        elif row.queue_key or not includes_exchanges:
+            continue
+        rows.append(row)
+    return rows

@@ -1,0 +1,83 @@
+"""The processes that share the work of the queue subscription, and what became of their work."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from node.cli.demo.tally import Tally, Work, judge
+from node.cli.demo.worker import PARTITIONS
+
+WORKERS = 3
+_STOP_S = 20.0
+
+
+class WorkerFailed(Exception):
+    """A worker ended by itself."""
+
+
+class Workers:
+    """`async with`. Their tallies are in `folder`; `records`: as many as the topic will have."""
+
+    def __init__(self, servers: str, folder: Path, *, records: int) -> None:
+        self.killed = ""
+        self._servers = servers
+        self._folder = folder
+        self._records = records
+        self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self._tallies: dict[str, Tally] = {}
+
+    async def __aenter__(self) -> Self:
+        for number in range(1, WORKERS + 1):
+            name = f"worker-{number}"
+            path = self._folder / name
+            self._tallies[name] = Tally(path, partitions=PARTITIONS, records=self._records)
+            arguments = (self._servers, name, str(path), str(self._records))
+            self._processes[name] = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-m", "node.cli.demo.worker", *arguments),
+                stdin=asyncio.subprocess.PIPE,
+                start_new_session=True,  # Ctrl-C is for the demo, whose end they notice
+            )
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        for process in self._processes.values():
+            if process.returncode is None:
+                process.kill()
+            await process.wait()
+
+    def finished_count(self) -> int:
+        """Records that were finished; one that two workers finished counts twice."""
+        return sum(tally.finished_count() for tally in self._tallies.values())
+
+    async def kill_one(self) -> str:
+        """SIGKILL to the last one. Returns its name."""
+        self.killed, process = list(self._processes.items())[-1]
+        process.kill()
+        await process.wait()
+        return self.killed
+
+    async def stop(self) -> Work:
+        """The others say what they have done, and end. Raises WorkerFailed."""
+        for name, process in self._processes.items():
+            if name == self.killed:
+                continue
+            assert process.stdin is not None
+            process.stdin.close()
+            try:
+                async with asyncio.timeout(_STOP_S):
+                    code = await process.wait()
+            except TimeoutError:
+                raise WorkerFailed(f"{name} did not end within {_STOP_S:.0f} s") from None
+            if code:
+                raise WorkerFailed(f"{name} ended with exit code {code}")
+        survivors = [tally for name, tally in self._tallies.items() if name != self.killed]
+        return judge(survivors, [self._tallies[self.killed]] if self.killed else [])

@@ -1,0 +1,1 @@
+"""Holds what all commands share: options, connections, output and exit codes."""

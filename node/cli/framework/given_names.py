@@ -1,0 +1,263 @@
+"""Lets every command name a topic or subscription as AMQP, SQS and Kafka clients do.
+
+Parameters are recognized by their names, so a new command needs no code for this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import click
+
+from node.cli.framework import failures
+from node.cli.framework.output import FIND_HASHED_NAME
+from node.cli.framework.session import run
+from node.store.metadata.topics.model import TRANSACTIONS_TOPIC, is_short_name
+from quorumq import Client, QuorumqError
+
+QUEUE_SUBSCRIPTION = "queue"
+
+_TOPICS = ("topic", "topics", "dead_letter_topic", "new_name")
+_SUBSCRIPTIONS = {"subscription": "topic", "unsettled_in": "dead_letter_topic"}
+# A command that creates a topic or subscription under an escaped name would only hide a typo.
+_CREATED = {("topic", "create"): "name", ("subscription", "create"): "subscription"}
+_NAMESPACE_SLASHES_MAX = 4
+_LOOKUP_S = 5.0
+
+
+def accept_given_names(command: click.Command, parent: str = "") -> None:
+    """Makes the command and its subcommands translate the names in their parameters."""
+    if isinstance(command, click.Group):
+        for subcommand in command.commands.values():
+            accept_given_names(subcommand, command.name or "")
+    elif command.callback is not None and not isinstance(command.callback, _ResolvingCallback):
+        command.callback = _ResolvingCallback(command.callback, parent, command.name or "")
+
+
+def topic_candidates(text: str) -> list[str]:
+    """Returns the topics that a name may stand for, in order of precedence.
+
+    A slash may end a namespace, or belong to the name of a queue or a virtual host.
+    """
+    if text == TRANSACTIONS_TOPIC:
+        return [text]
+    parts = text.split("/")
+    is_valid = len(parts) <= 2 and all(map(is_short_name, parts))
+    found = [text] if is_valid else []
+    for count in (1, 0, *range(2, _NAMESPACE_SLASHES_MAX + 1)):
+        namespace, name = "/".join(parts[:count]), "/".join(parts[count:])
+        if name and (namespace or not count) and (escaped := _escaped(name)):
+            if not count:
+                found.append(escaped)
+            elif stored := (namespace if is_short_name(namespace) else _escaped(namespace)):
+                found.append(f"{stored}/{escaped}")
+                if is_short_name(name):
+                    found.append(f"{stored}/{name}")
+    return list(dict.fromkeys(found)) or [text]
+
+
+def subscription_candidates(text: str) -> list[str]:
+    own = [text] if is_short_name(text) else []
+    return list(dict.fromkeys([*own, _escaped(text) or text]))
+
+
+def acl_pattern(text: str) -> str:
+    """Escapes the beginning of a name, if only escaped names can begin like that."""
+    stem = text.removesuffix("*")
+    if "*" in stem:
+        return text
+    cut = stem.find("/", 1) + 1  # A virtual host may begin with a slash.
+    namespace, prefix = stem[: max(0, cut - 1)], stem[cut:]
+    if namespace and not is_short_name(namespace):
+        namespace = _escaped(namespace) or namespace
+    if prefix and not is_short_name(prefix):
+        escaped = _escaped(prefix) or ""
+        prefix = escaped.removesuffix(".esc") if escaped.endswith(".esc") else prefix
+    return f"{namespace}/{prefix}*" if namespace else f"{prefix}*"
+
+
+class _ResolvingCallback:
+    """Calls a command with the names under which the cluster stores what its user has named."""
+
+    def __init__(self, callback: Callable[..., Any], parent: str, name: str) -> None:
+        self._callback = callback
+        self._takes_patterns = parent == "acl"
+        self._created = _CREATED.get((parent, name))
+        self._topics = (*_TOPICS, "name") if parent == "topic" else _TOPICS
+
+    def __call__(self, **given: Any) -> Any:
+        click.get_current_context().meta[FIND_HASHED_NAME] = _find_hashed_name
+        resolved = dict(given)
+        names = [key for key in given if given[key] and key != self._created]
+        for key in (key for key in names if key in self._topics):
+            value = given[key]
+            is_one = isinstance(value, str)
+            resolved[key] = self._topic(value) if is_one else tuple(map(self._topic, value))
+        for key in (key for key in names if key in _SUBSCRIPTIONS):
+            resolved[key] = _subscription(resolved.get(_SUBSCRIPTIONS[key]) or "", given[key])
+        if isinstance(destination := given.get("destination"), tuple):
+            topic = self._topic(destination[0])
+            resolved["destination"] = topic, _subscription(topic, destination[1])
+        try:
+            return self._callback(**resolved)
+        except failures.CommandFailed as failure:
+            typed = next((given[key] for key in names if key in self._topics), None)
+            if isinstance(typed, str):
+                if (place := _place_of_queue(failure, typed, given)) is not None:
+                    return self._callback(**{**resolved, **place})
+                _explain(failure, typed, given)
+            raise
+
+    def _topic(self, text: str) -> str:
+        if self._takes_patterns and "*" in text:
+            return acl_pattern(text)
+        return _first_existing(topic_candidates(text), _has_topic)
+
+
+def _subscription(topic: str, text: str) -> str:
+    candidates = subscription_candidates(text)
+    if not topic or "*" in topic:
+        return candidates[0]
+    return _first_existing(candidates, partial(_has_subscription, topic))
+
+
+def _escaped(name: str) -> str | None:
+    """Returns None for a name that no client can have given."""
+    if is_short_name(name) and not re.search(r"^_|\.(esc|sha)$", name):
+        return name
+    # These modules are slow to import, and most names do not need them.
+    from node.base.rpc.errors import RequestRefused
+    from node.store.metadata.topics.names import escape
+
+    try:
+        return escape(name)
+    except RequestRefused:
+        return None
+
+
+def _first_existing(candidates: list[str], exists: Callable[[Client, str], Awaitable[bool]]) -> str:
+    """Asks the cluster only if there is a choice. The first candidate is the default."""
+
+    async def choose(client: Client) -> str | None:
+        for candidate in candidates:
+            if await exists(client, candidate):
+                return candidate
+        return None
+
+    return (_look_up(choose) if len(candidates) > 1 else None) or candidates[0]
+
+
+async def _has_topic(client: Client, topic: str) -> bool:
+    # Unlike a description, a listing is never denied and needs no partition leader.
+    namespace, _, name = topic.rpartition("/")
+    found = await client.admin.list_topics(namespace=namespace or "default", prefix=name)
+    return any(one.name.partition("/")[2] == name for one in found)
+
+
+async def _has_subscription(topic: str, client: Client, name: str) -> bool:
+    return any(one.name == name for one in await client.admin.list_subscriptions(topic))
+
+
+def _is_subscription_implied(given: dict[str, Any]) -> bool:
+    source = click.get_current_context().get_parameter_source("subscription")
+    return source is click.core.ParameterSource.DEFAULT and bool(given["subscription"])
+
+
+def _place_of_queue(
+    failure: failures.CommandFailed, typed: str, given: dict[str, Any]
+) -> dict[str, str] | None:
+    """Finds a queue that is not stored under its own name, such as that of a virtual topic."""
+
+    async def find(client: Client) -> str | None:
+        for namespace, name in _places(typed):
+            for one in await client.routing.list_queues(namespace=namespace, prefix=name):
+                if one.name == name and one.topic:
+                    return f"{one.topic} {one.subscription}"
+        return None
+
+    is_missing = failure.reason in ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
+    if is_missing and "topic" in given and _is_subscription_implied(given):
+        with suppress(failures.CommandFailed):
+            if found := _look_up(find):
+                return dict(zip(("topic", "subscription"), found.split(), strict=True))
+    return None
+
+
+def _places(typed: str) -> list[tuple[str, str]]:
+    """Returns the namespaces and names that the name of a queue or an exchange may stand for."""
+    first, _, rest = typed.partition("/")
+    return [("default", typed), *([(first, rest)] if rest and is_short_name(first) else [])]
+
+
+def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any]) -> None:
+    """Raises a more helpful error if the name belongs to something else."""
+    if failure.reason == "SUBSCRIPTION_NOT_FOUND" and _is_subscription_implied(given):
+        raise click.UsageError(f"{typed} is not a queue, so SUBSCRIPTION is required") from failure
+    if failure.reason == "TOPIC_NOT_FOUND":
+        hint = None
+        with suppress(failures.CommandFailed):
+            hint = _look_up(partial(_other_meaning, typed))
+        if hint:
+            raise failures.CommandFailed(failure.reason, f"{failure.message}: {hint}") from failure
+
+
+async def _other_meaning(typed: str, client: Client) -> str | None:
+    for namespace, name in _places(typed):
+        queues = await client.routing.list_queues(namespace=namespace, prefix=name)
+        if any(one.name == name and not one.topic for one in queues):
+            return "it is an exclusive queue, which has no topic. See `quorumq queue describe`"
+        for one in queues:
+            if one.name == name:
+                return f"it is a queue in the topic {one.topic}. See `quorumq queue describe`"
+        exchanges = await client.routing.list_exchanges(namespace=namespace, prefix=name)
+        if any(one.name == name for one in exchanges):
+            return (
+                "it is an exchange, which stores no messages. See `quorumq exchange publish` and"
+                " `quorumq binding list`"
+            )
+    return None
+
+
+def _find_hashed_name(hashed: str, beginning: str) -> str | None:
+    """Returns the name of the queue or consumer group that is stored under a hashed name."""
+
+    async def find(client: Client) -> str | None:
+        names = [one.name for one in await client.routing.list_queues(prefix=beginning)]
+        if hashed not in map(_escaped, names):
+            groups = await client.admin.list_consumer_groups(name_contains=beginning)
+            names += [one.name for one in groups]
+        known.update((_escaped(name) or name, name) for name in names)
+        return known.get(hashed)
+
+    ctx = click.get_current_context()
+    known: dict[str, str | None] = ctx.meta.setdefault("quorumq.hashed_names", {})
+    if hashed not in known and not _is_loop_running():
+        known[hashed] = None
+        with suppress(failures.CommandFailed):
+            _look_up(find)
+    return known.get(hashed)
+
+
+def _is_loop_running() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _look_up(ask: Callable[[Client], Awaitable[str | None]]) -> str | None:
+    """Raises CommandFailed if it cannot connect. The command itself reports any other trouble."""
+
+    async def work(client: Client) -> str | None:
+        with suppress(QuorumqError, TimeoutError):
+            async with asyncio.timeout(_LOOKUP_S):
+                return await ask(client)
+        return None
+
+    return run(click.get_current_context(), work)

@@ -1,0 +1,312 @@
+"""Results as a table for people, one JSON document, or a JSON line an item.
+
+JSON has the field names of the public contract, numbers as numbers, enums by name without their
+prefix. Bytes are text where they are UTF-8; where not, the field is called `..._base64`. Numbers
+that JSON does not have are text: "NaN", "Infinity".
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import isfinite
+from typing import Any, Generic, TypeVar
+
+import click
+from google.protobuf.descriptor import EnumDescriptor
+from google.protobuf.message import Message
+
+from node.base.rpc.readable_names import readable
+from node.cli.framework.quantities import shown_bytes as shown_bytes
+from node.cli.framework.quantities import shown_quantity
+from node.cli.framework.quantities import shown_time as shown_time
+from quorumq.consumed import ConsumedRecord
+from quorumq.records import Header, Record
+from quorumq.v1 import records_pb2
+
+T = TypeVar("T")
+
+# The key, in the `meta` of the command's context, of a function that looks up hashed names.
+FIND_HASHED_NAME = "quorumq.find_hashed_name"
+
+# These fields hold topics, subscriptions or namespaces, or text of the broker that names them.
+_NAME_ENDINGS = ("topic", "topics", "subscription", "subscriptions", "namespace", "resource")
+_TEXT_FIELDS = ("error", "progress", "last_refusal", "sources")
+# The `name` of an item with one of these fields is that of a topic or subscription.
+_STORED_NAME_MARKS = ("topic_id", "subscription_id", "partitions")
+_FIGURE_WIDTH_MAX = 15
+_PIPE_WIDTH = 100_000
+_FOLDED_ROWS_MAX = 500  # rich takes 2 ms for a row of ten columns.
+
+
+def as_dict(message: Message) -> dict[str, Any]:
+    """Fields without presence always, the others when set."""
+    out: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        if field.has_presence and not message.HasField(field.name):
+            continue
+        value = getattr(message, field.name)
+        if field.message_type is not None and field.message_type.GetOptions().map_entry:
+            out[field.name] = dict(value)
+        elif field.is_repeated:
+            out[field.name] = [_plain(field, item) for item in value]
+        else:
+            out[field.name] = _plain(field, value)
+    return out
+
+
+def _plain(field: Any, value: Any) -> Any:
+    if isinstance(value, Message):
+        return as_dict(value)
+    if field.enum_type is not None:
+        return enum_name(field.enum_type, value)
+    return value
+
+
+def enum_name(enum: EnumDescriptor, number: int) -> str:
+    """Without the prefix that protobuf wants: NODE_STATE_ACTIVE is ACTIVE."""
+    known = enum.values_by_number.get(number)
+    if known is None:
+        return str(number)
+    prefix = "".join(f"_{c}" if c.isupper() else c.upper() for c in enum.name).lstrip("_") + "_"
+    return known.name.removeprefix(prefix)
+
+
+def record_dict(record: Record | ConsumedRecord) -> dict[str, Any]:
+    out: dict[str, Any] = {
+        "topic": record.topic,
+        "partition": record.partition,
+        "offset": record.offset,
+        "key": record.key,
+        "value": record.value,
+        "headers": [header_dict(header) for header in record.headers],
+        "subject": record.subject,
+        "priority": record.priority,
+        "timestamp_ms": record.timestamp_ms,
+        "append_time_ms": record.append_time_ms,
+    }
+    for name in ("dedup_id", "deliver_at_ms", "expires_at_ms"):
+        if value := getattr(record, name):
+            out[name] = value
+    if isinstance(record, ConsumedRecord):
+        out["delivery_count"] = record.delivery_count
+        out["failed_attempts"] = record.failed_attempts
+    return out
+
+
+def header_dict(header: Header) -> dict[str, Any]:
+    """Includes the type only if the JSON value does not imply it."""
+    value = header.value
+    out: dict[str, Any] = {"name": header.name, "value": value}
+    if (
+        isinstance(value, bytes)
+        or (isinstance(value, float) and not isfinite(value))
+        or (value is None and header.type)
+        or header.type == records_pb2.HEADER_TYPE_TIMESTAMP_MS
+    ):
+        kind = header.type or records_pb2.HEADER_TYPE_BYTES
+        out["type"] = enum_name(records_pb2.HeaderType.DESCRIPTOR, kind)
+    return out
+
+
+_ON_ONE_LINE = json.JSONEncoder(ensure_ascii=False)  # made once: there may be many lines
+_FOR_PEOPLE = json.JSONEncoder(ensure_ascii=False, indent=2)
+
+
+def json_line(item: Mapping[str, Any]) -> str:
+    """Without its end."""
+    return _ON_ONE_LINE.encode(_for_json(item))
+
+
+def _for_json(value: object) -> object:
+    if isinstance(value, dict):
+        fields: dict[str, object] = {}
+        for name, inner in value.items():
+            if isinstance(inner, bytes):
+                _put_bytes(fields, name, inner)
+            else:
+                fields[name] = _for_json(inner)
+        return fields
+    if isinstance(value, list):
+        return [_for_json(item) for item in value]
+    if isinstance(value, float) and not isfinite(value):
+        return json.dumps(value)
+    return value
+
+
+def _put_bytes(fields: dict[str, object], name: str, value: bytes) -> None:
+    try:
+        fields[name] = value.decode()
+    except UnicodeDecodeError:
+        fields[f"{name}_base64"] = base64.b64encode(value).decode()
+
+
+class Output:
+    """`form` is table, json or jsonl. Everything goes to standard output."""
+
+    def __init__(self, form: str) -> None:
+        self.form = form
+
+    def items(
+        self,
+        items: Sequence[Mapping[str, Any]],
+        columns: Sequence[tuple[str, str]],
+        *,
+        title: str = "",
+    ) -> None:
+        """`columns` of the table: (heading, key of the item)."""
+        if self.form == "json":
+            self._json(list(items))
+        elif self.form == "jsonl":
+            for item in items:
+                self.line(item)
+        else:
+            table(
+                [[shown_field(item, key) for _, key in columns] for item in items],
+                [heading for heading, _ in columns],
+                title=title,
+            )
+
+    def one(self, item: Mapping[str, Any]) -> None:
+        """A single thing: in the table, a line a field."""
+        if self.form == "json":
+            self._json(item)
+        elif self.form == "jsonl":
+            self.line(item)
+        else:
+            # Some items have a time both as a number and as text.
+            keys = [key for key in item if _without_unit(key) not in item.keys() - {key}]
+            width = max(map(len, keys), default=0)
+            for key in keys:
+                print(f"{key:<{width}}  {shown_field(item, key)}")
+
+    def line(self, item: Mapping[str, Any]) -> None:
+        print(json_line(item))
+
+    def _json(self, document: object) -> None:
+        print(_FOR_PEOPLE.encode(_for_json(document)))
+
+
+class ItemPrinter(Generic[T]):
+    """Items as they come, flushed by the batch. `json` is one array over all of them."""
+
+    def __init__(self, form: str, line: Callable[[T], bytes]) -> None:
+        """`line` makes an item's, without its end."""
+        self._form = form
+        self._line = line
+        self._printed = 0
+
+    def print(self, items: Sequence[T]) -> None:
+        out = sys.stdout.buffer
+        for item in items:
+            if self._form == "json":
+                out.write(b",\n" if self._printed else b"[\n")
+                out.write(self._line(item))
+            else:
+                out.write(self._line(item) + b"\n")
+            self._printed += 1
+        out.flush()
+
+    def end(self) -> None:
+        if self._form == "json":
+            sys.stdout.buffer.write(b"\n]\n" if self._printed else b"[]\n")
+
+
+def table(rows: Iterable[Sequence[str]], headings: Sequence[str], *, title: str = "") -> None:
+    rows = list(rows)
+    if len(rows) > _FOLDED_ROWS_MAX:
+        _print_unfolded(rows, headings, title)
+        return
+    # Importing rich takes a tenth of a command's start-up time, and many commands print no table.
+    from rich import box
+    from rich.console import Console
+    from rich.table import Table
+
+    out = Table(box=box.SIMPLE_HEAD, title=title or None, title_justify="left", pad_edge=False)
+    # In a pipe, the table is as wide as it needs to be, so that grep finds whole lines.
+    width = None if sys.stdout.isatty() else _PIPE_WIDTH
+    for i, heading in enumerate(headings):
+        numeric = bool(rows) and all(_is_number(row[i]) for row in rows)
+        longest = max((len(row[i]) for row in rows), default=0)
+        # Long names are folded, so that figures stay on one line and within the terminal.
+        is_short = 0 < longest <= _FIGURE_WIDTH_MAX
+        out.add_column(
+            heading,
+            justify="right" if numeric else "left",
+            overflow="fold",
+            no_wrap=is_short and (len(heading) <= longest or " " not in heading),
+        )
+    for row in rows:
+        out.add_row(*row)
+    console = Console(file=sys.stdout, width=width, markup=False, emoji=False)
+    console.print(out, crop=False)
+
+
+def _print_unfolded(rows: Sequence[Sequence[str]], headings: Sequence[str], title: str) -> None:
+    columns = []
+    for heading, *cells in zip(headings, *rows, strict=True):
+        width = max(map(len, (heading, *cells)))
+        pad = str.rjust if all(map(_is_number, cells)) else str.ljust
+        columns.append([pad(text, width) for text in (heading, *cells)])
+    head, *lines = (" " + "   ".join(row) for row in zip(*columns, strict=True))
+    print(title, head, " " + "─" * (len(head) - 1), *lines, "", sep="\n")
+
+
+def _is_number(text: str) -> bool:
+    return re.fullmatch(r"-|-?[0-9][0-9,.]*(ms|[smhd]| [KMGT]?i?B(/s)?)?", text) is not None
+
+
+def _without_unit(key: str) -> str:
+    return key.removesuffix("_ms").removesuffix("_at") if key.endswith("_ms") else key
+
+
+def shown_field(item: Mapping[str, Any], key: str) -> str:
+    """Shows a quantity with its unit, and a name as its user gave it."""
+    value = item.get(key)
+    if type(value) is int:
+        return shown_quantity(key, value) or shown(value)
+    is_name = key.endswith(_NAME_ENDINGS) or key in _TEXT_FIELDS
+    if is_name or (key == "name" and any(mark in item for mark in _STORED_NAME_MARKS)):
+        return shown_name(shown(value))
+    return shown(value)
+
+
+def shown_name(text: str) -> str:
+    """Restores the escaped names in a text."""
+    ctx = click.get_current_context(silent=True)
+    return readable(text, ctx.meta.get(FIND_HASHED_NAME) if ctx else None)
+
+
+def shown(value: object) -> str:
+    """Without anything that would break the line, or that a terminal would take as a command."""
+    if value is None or value == "" or value == []:
+        return "-"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int):
+        return f"{value:,}"
+    if isinstance(value, list | tuple):
+        return ", ".join(map(shown, value))
+    if isinstance(value, Mapping):
+        return ", ".join(f"{key} {shown_field({str(key): value[key]}, str(key))}" for key in value)
+    if isinstance(value, bytes):
+        return _shown_data(value)
+    return _printable(str(value))
+
+
+def _shown_data(data: bytes) -> str:
+    try:
+        return _printable(data.decode())
+    except UnicodeDecodeError:
+        return f"base64:{base64.b64encode(data).decode()}"
+
+
+def _printable(text: str) -> str:
+    """In quotes as JSON has them, if need be."""
+    if text.isprintable():
+        return text
+    quoted = json.dumps(text, ensure_ascii=False)  # leaves some control characters as they are
+    return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in quoted)

@@ -1,0 +1,1 @@
+"""Implements the commands that produce, consume and inspect records."""

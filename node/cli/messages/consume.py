@@ -1,0 +1,379 @@
+"""`quorumq consume`: records of a subscription, printed or given to a command each."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from typing import Any
+
+import click
+
+from cluster.tasks import TaskGroup
+from node.cli.framework import failures
+from node.cli.framework.numbers import Seconds
+from node.cli.framework.session import failed, run, settings_of
+from node.cli.messages.read import MESSAGE_BYTES_MAX, VALUE, Printer
+from node.cli.messages.record_process import execute, execute_and_diagnose, may_overflow_arguments
+from node.cli.resources.subscriptions import queue_or_subscription_arguments
+from quorumq import Client, ConsumedRecord, Consumer, QuorumqError
+from quorumq.errors import FeatureNotEnabled, from_message
+from quorumq.v1 import admin_pb2 as pb
+
+RETRY = 75  # EX_TEMPFAIL of sysexits.h
+_CANNOT_EXECUTE = 126  # A shell also returns this for "Argument list too long".
+_CAN_NOT_RUN = (_CANNOT_EXECUTE, 127)  # what a shell says of a command that is not there
+_SIGNALLED = range(129, 193)  # as a shell tells it
+_RECORDS_AT_ONCE = 500
+_STUCK_S = 30.0  # a consumer notices after 20 that its node hangs, and asks another one
+_PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not take so long
+
+
+@click.command("consume")
+@queue_or_subscription_arguments
+@click.option(
+    "--ack",
+    type=click.Choice(["auto", "none"]),
+    default="auto",
+    show_default=True,
+    help="auto: acknowledge each printed record. none: release all records on exit.",
+)
+@click.option("--exec", "executed", metavar="COMMAND", help="Shell command to run for each record.")
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1, 1_000),
+    default=1,
+    show_default=True,
+    help="Maximum number of concurrent commands. Records with the same key run one at a time.",
+)
+@click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
+@click.option(
+    "--idle",
+    "idle_s",
+    type=Seconds(0, min_open=True),
+    help="Exit after this long without a record, in seconds or with a unit. Fails if"
+    " undelivered records may remain.",
+)
+@click.option(
+    "--priority",
+    type=click.IntRange(0, 9),
+    default=0,
+    show_default=True,
+    help="Queues deliver to the highest-priority consumers that have capacity.",
+)
+@click.option("--name", default="", help="Consumer name shown by `quorumq session list`.")
+@click.option(
+    "--selector",
+    default="",
+    metavar="CONDITION",
+    help="Receive only the records of a queue that match this SQL-92 condition on headers, such as"
+    " \"region = 'eu'\". The others stay for other consumers.",
+)
+@click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
+@click.pass_context
+def command(
+    ctx: click.Context,
+    /,
+    topic: str,
+    subscription: str,
+    ack: str,
+    executed: str | None,
+    concurrency: int,
+    count: int | None,
+    idle_s: float | None,
+    value_only: bool,
+    **consumer_options: Any,
+) -> None:
+    """Consume records from a subscription until interrupted.
+
+    Without --exec, records are printed in the format of `quorumq read`.
+
+    With --exec, a shell runs COMMAND for each record, with the value on standard input. The
+    environment contains QUORUMQ_TOPIC, QUORUMQ_PARTITION, QUORUMQ_OFFSET, QUORUMQ_DELIVERY_COUNT,
+    QUORUMQ_FAILED_ATTEMPTS and QUORUMQ_TOMBSTONE (1 or 0). A key is in the file named by
+    QUORUMQ_KEY_FILE, and also in QUORUMQ_KEY unless it is too large or contains a NUL byte.
+
+    Exit code 0 acknowledges the record. Code 75 or termination by a signal schedules a retry. Codes
+    126 and 127 (cannot execute) stop the consumer, but 126 is retried for records above 16 KiB. Any
+    other code dead-letters the record, or discards it if there is no dead-letter topic; on a stream
+    subscription it stops the consumer. A stream subscription skips a record, with a warning, if
+    the retry after 126 fails with "Argument list too long".
+
+    Unsettled records are released on exit, which does not count as a failed attempt.
+    """
+    _check_exec(executed, ack)
+    settings = settings_of(ctx)
+
+    async def work(client: Client) -> None:
+        # Nobody else waits for what this one would hold in advance.
+        window = concurrency if executed is not None else min(count or 1_000, 1_000)
+        consumer = client.consumer(
+            topic,
+            subscription,
+            window_records=window,
+            max_processing_ms=_PROCESSING_MS_MAX,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+            timeout_ms=int(settings.timeout_s * 1000),
+            **consumer_options,
+        )
+        async with consumer:
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, consumer.stop)
+            ending = Ending(client, consumer, idle_s=idle_s, timeout_s=settings.timeout_s)
+            if executed is not None:
+                await Commands(client, consumer, executed, count, ending=ending).run(concurrency)
+            else:
+                printer = Printer(VALUE if value_only else settings.output)
+                try:
+                    await _print(consumer, printer, acks=ack == "auto", count=count, ending=ending)
+                finally:
+                    printer.end()
+
+    run(ctx, work, changes=True)
+
+
+def _check_exec(executed: str | None, ack: str) -> None:
+    if executed is not None and ack == "none":
+        raise click.UsageError("with --exec the exit code settles the record: there is no --ack")
+    if executed is not None and not executed.strip():  # the shell would say that all is done
+        raise click.UsageError("--exec is empty")
+
+
+class Ending:
+    """When to end, and whether all is done then. `idle_s`: without a record; None = never."""
+
+    def __init__(
+        self, client: Client, consumer: Consumer, *, idle_s: float | None, timeout_s: float
+    ) -> None:
+        self.idle_s = idle_s
+        self._client = client
+        self._consumer = consumer
+        self._timeout_s = timeout_s
+        self._stuck_s = 0.0
+
+    def record_came(self) -> None:
+        self._stuck_s = 0.0
+
+    async def is_idle(self) -> bool:
+        """No record came for `idle_s`. False if one should have: the node that this consumer is
+        connected to may hang. Raises CommandFailed if records may be left."""
+        await self.settle()
+        topic, subscription = self._consumer.topic, self._consumer.subscription
+        described = await self._client.admin.describe_subscription(topic, subscription)
+        silent = [row for row in described.partitions if row.HasField("error")]
+        if silent:
+            told = from_message(silent[0].error)
+            text = (
+                f"no record came, but {len(silent)} of {len(described.partitions)} partitions of"
+                f" {topic} do not answer, and may have some: {told.message}"
+            )
+            raise failures.CommandFailed(told.reason, text, exit_code=failures.UNAVAILABLE)
+        # Where others hold records, the rest may have to wait for them.
+        waiting = sum(
+            max(0, row.backlog_records - row.delayed_records)
+            for row in described.partitions
+            if not row.leased_records
+        )
+        if not waiting or described.subscription.config.kind != pb.SUBSCRIPTION_KIND_QUEUE:
+            return True
+        if self._consumer.selector:
+            unleased = [row.partition for row in described.partitions if not row.leased_records]
+            if not await self._has_selected_record(unleased):
+                return True
+        self._stuck_s += self.idle_s or 0.0
+        if self._stuck_s > _STUCK_S:
+            count = "selected" if self._consumer.selector else waiting
+            text = f"{count} records of {topic} wait for {subscription}, but none of them came"
+            raise failures.CommandFailed("TIMEOUT", text)
+        return False
+
+    async def _has_selected_record(self, partitions: list[int]) -> bool:
+        """The backlog also counts the records that are left for other consumers."""
+        consumer = self._consumer
+        for partition in partitions:
+            async for _ in self._client.admin.browse_records(
+                consumer.topic,
+                consumer.subscription,
+                partition=partition,
+                states=[pb.RECORD_STATE_WAITING],
+                selector=consumer.selector,
+            ):
+                return True
+        return False
+
+    async def settle(self) -> None:
+        """Returns when the nodes know what is done. Raises CommandFailed."""
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await self._consumer.flush()
+        except TimeoutError:
+            await self._consumer.close(timeout_ms=0)  # it would wait for the same
+            text = "the last records are done, but no node has confirmed it: they may come again"
+            raise failures.CommandFailed("OUTCOME_UNKNOWN", text) from None
+
+
+async def _print(
+    consumer: Consumer, printer: Printer, *, acks: bool, count: int | None, ending: Ending
+) -> None:
+    timeout_ms = None if ending.idle_s is None else int(ending.idle_s * 1000)
+    left = count
+    while left is None or left > 0:
+        try:
+            most = _RECORDS_AT_ONCE if left is None else min(left, _RECORDS_AT_ONCE)
+            records = await consumer.getmany(most, timeout_ms=timeout_ms)
+        except QuorumqError as error:
+            _tell(consumer, error)
+            continue
+        if not records:
+            if consumer.stopped or await ending.is_idle():
+                break
+            continue
+        ending.record_came()
+        printer.print(records)
+        left = None if left is None else left - len(records)
+        if acks:
+            for record in records:
+                record.ack()
+    await ending.settle()
+
+
+def _tell(consumer: Consumer, error: QuorumqError) -> None:
+    """Of a record or a partition; the rest goes on. Raises what ends the consumer."""
+    if consumer.failure is not None:
+        raise error
+    trouble = failed(error, changes=False)
+    failures.tell(trouble.reason, trouble.message)
+
+
+class Commands:
+    """One for each record."""
+
+    def __init__(
+        self,
+        client: Client,
+        consumer: Consumer,
+        command: str,
+        count: int | None,
+        *,
+        ending: Ending,
+    ) -> None:
+        self._client = client
+        self._consumer = consumer
+        self._command = command
+        self._count = count
+        self._ending = ending
+        self._begun = self._running = 0
+        self._changed = asyncio.Event()
+        self._failure: failures.CommandFailed | None = None
+        self._has_dead_letters: bool | None = None  # not known yet
+
+    async def run(self, concurrency: int) -> None:
+        """Raises CommandFailed where the command can not be run."""
+        async with TaskGroup("commands") as tasks:
+            tasks.start(self._stop_when_idle(), name="idle")
+            await self._consumer.run(self._handle, concurrency=concurrency, on_error=self._on_error)
+            tasks.cancel()
+        if self._failure is not None:
+            raise self._failure
+        await self._ending.settle()
+
+    async def _handle(self, record: ConsumedRecord) -> None:
+        self._begun += 1
+        if self._begun == self._count:
+            self._consumer.stop()
+        self._running += 1
+        self._changed.set()
+        try:
+            exit_code = await execute(self._command, record)
+            may_be_too_large = exit_code == _CANNOT_EXECUTE and may_overflow_arguments(record)
+            if may_be_too_large and not record.held.lease_id:
+                exit_code = await self._retry_or_skip(record)
+        except OSError as error:  # this machine's trouble, not the record's
+            text = f"no process can be started for {self._command!r}: {error}"
+            failure = failures.CommandFailed("NOT_STARTED", text, exit_code=failures.OTHER)
+            self._end(record, failure)
+            return
+        finally:
+            self._running -= 1
+            self._changed.set()
+        if may_be_too_large and record.held.lease_id:
+            # Stopping would let this record stop every consumer that receives it.
+            failures.warn(
+                f"the command exited with {exit_code} at {record.partition}:{record.offset},"
+                " which may be too large to pass as an argument; this counts as a failed attempt"
+            )
+            record.retry(reason=f"exit code {exit_code}")
+        elif exit_code in _CAN_NOT_RUN:
+            text = f"the shell can not run {self._command!r}: exit code {exit_code}"
+            self._end(record, failures.CommandFailed("USAGE", text, exit_code=failures.USAGE))
+        elif exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED:
+            record.retry(reason=f"exit code {exit_code}")
+        elif exit_code:
+            try:
+                record.dead_letter(reason=f"exit code {exit_code}")
+            except FeatureNotEnabled as error:  # of a stream subscription: nothing may be left out
+                text = (
+                    f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
+                    f" {error.message}. Exit code {RETRY} tries it again"
+                )
+                self._end(record, failures.CommandFailed(error.reason, text))
+            else:
+                await self._tell_lost(record, exit_code)
+
+    async def _retry_or_skip(self, record: ConsumedRecord) -> int:
+        """Runs the command again for a stream record. Returns its exit code, or 0 to skip it.
+
+        A stream has no attempt limit, so further retries would block the partition forever. The
+        exit code alone cannot justify skipping: a script that is not executable has the same."""
+        exit_code, is_too_large = await execute_and_diagnose(self._command, record)
+        if exit_code != _CANNOT_EXECUTE or not is_too_large:
+            return exit_code
+        failures.warn(
+            f"skipped record {record.partition}:{record.offset}, which is too large to pass as an"
+            " argument; it remains in the topic. Read the value from standard input instead"
+        )
+        return 0
+
+    async def _tell_lost(self, record: ConsumedRecord, exit_code: int) -> None:
+        """A command that has a bug ends with 1."""
+        topic, subscription = self._consumer.topic, self._consumer.subscription
+        if self._has_dead_letters is None:
+            rows = await self._client.admin.list_subscriptions(topic)
+            named = [row.name for row in rows if row.config.dead_letter_topic]
+            self._has_dead_letters = subscription in named
+        if not self._has_dead_letters:
+            failures.warn(
+                f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
+                f" {subscription} has no dead-letter topic: the record does not come again"
+            )
+
+    def _end(self, record: ConsumedRecord, failure: failures.CommandFailed) -> None:
+        """With the record given back."""
+        record.release()
+        self._failure = self._failure or failure
+        self._consumer.stop()
+
+    def _on_error(self, record: ConsumedRecord | None, error: Exception) -> None:
+        if isinstance(error, QuorumqError):
+            _tell(self._consumer, error)
+        else:
+            failures.tell(type(error).__name__, str(error))
+
+    async def _stop_when_idle(self) -> None:
+        while self._ending.idle_s is not None:
+            self._changed.clear()
+            try:
+                async with asyncio.timeout(None if self._running else self._ending.idle_s):
+                    await self._changed.wait()
+                self._ending.record_came()
+            except TimeoutError:
+                if await self._is_over():
+                    self._consumer.stop()
+                    return
+
+    async def _is_over(self) -> bool:
+        try:
+            return await self._ending.is_idle() and not self._running
+        except QuorumqError as error:
+            self._failure = failed(error, changes=False)
+        except failures.CommandFailed as failure:
+            self._failure = failure
+        return True

@@ -1,0 +1,373 @@
+"""`quorumq dlq`: what queue subscriptions gave up."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+import click
+
+from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths, reason_of
+from node.cli.completion import complete_subscription, complete_topic
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.output import Output, as_dict, record_dict, shown_time
+from node.cli.framework.session import confirm, options, parse_place, run, settings_of, yes_option
+from node.cli.messages.read import MESSAGE_BYTES_MAX
+from node.cli.nodes.operations import operate, wait_option
+from quorumq import Client, Reader, Record
+from quorumq.errors import QuorumqError
+from quorumq.v1 import admin_pb2 as pb
+
+_COLUMNS = (
+    ("partition", "partition"),
+    ("offset", "offset"),
+    ("topic", "topic"),
+    ("subscription", "subscription"),
+    ("attempts", "attempts"),
+    ("given up", "last_at"),
+    ("reason", "reason"),
+    ("key", "key"),
+)
+_SUMMARY_COLUMNS = (
+    ("dead letters", "record_count"),
+    ("topic", "source_topic"),
+    ("subscription", "source_subscription"),
+    ("reason", "reason"),
+    ("last", "last_at"),
+    ("examples", "examples"),
+)
+_filters = options(
+    click.option(
+        "--topic", shell_complete=complete_topic, help="Select dead letters from this source topic."
+    ),
+    click.option(
+        "--subscription",
+        shell_complete=complete_subscription,
+        help="Select dead letters from this source subscription. Requires --topic.",
+    ),
+    click.option("--reason", help="Select dead letters whose reason contains this text."),
+    click.option("--exact-reason", help="Select dead letters with exactly this reason."),
+    click.option(
+        "--record",
+        "records",
+        metavar="PARTITION:OFFSET",
+        multiple=True,
+        help="Select the dead letter at this position of the dead-letter topic. Repeatable.",
+    ),
+    click.option("--key", help="Select dead letters with this key."),
+    click.option("--count", type=click.IntRange(1), help="Maximum number of dead letters."),
+)
+_dry_run = click.option(
+    "--dry-run", is_flag=True, help="Count matching dead letters without changing them."
+)
+
+
+@click.group("dlq", cls=CommandGroup)
+def command() -> None:
+    """List, summarize, redrive and purge dead letters."""
+
+
+async def _warn_of_delays(client: Client, topic: str) -> bool:
+    """Warns and returns True if the topic's dead letters may be live messages of a retry cycle.
+
+    They are not left out, because a queue that keeps expired messages looks the same.
+    """
+    try:
+        statistics = await client.admin.get_statistics(topic)
+    except QuorumqError:
+        return False  # The command itself reports a bad name or an outage.
+    if is_delayed := any(one.is_delay_target for one in statistics.topics):
+        failures.warn(
+            f"{topic} is a delay queue or is fed by one, so its dead letters may be live messages"
+            f" that still await processing. A redrive or purge removes them from {topic}"
+        )
+    return is_delayed
+
+
+@command.command("list")
+@click.argument("dead_letter_topic", shell_complete=complete_topic)
+@click.option(
+    "--count",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Maximum number of dead letters to show.",
+)
+@click.pass_context
+def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None:
+    """List unsettled dead letters with their source and failure reason."""
+
+    async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
+        """Also, how many records are none: somebody produced them to this topic."""
+        await _warn_of_delays(client, dead_letter_topic)
+        reader = partial(
+            client.reader,
+            dead_letter_topic,
+            follow=False,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+            timeout_ms=int(settings_of(ctx).timeout_s * 1000),
+        )
+        if (listing := await _unsettled(client, dead_letter_topic, count)) is None:
+            return await _read_all(reader(), count)
+        rows, (letters, others) = [], listing
+        for partition, group in groupby(letters, lambda letter: letter.partition):
+            wanted = {letter.offset: letter for letter in group}
+            async with reader(partitions=[partition], start=min(wanted)) as records:
+                last = max(wanted)
+                async for record in records:
+                    if record.offset in wanted and (row := _letter_dict(record)):
+                        source = wanted[record.offset]
+                        row["topic"] = source.source_topic
+                        rows.append(row | {"subscription": source.source_subscription})
+                    if record.offset >= last:
+                        break
+        return rows, others
+
+    output = Output(settings_of(ctx).output)
+    rows, others = run(ctx, work)
+    if others:
+        ended = f". The search ended after {count} of them, see --count" if others == count else ""
+        failures.warn(
+            f"{dead_letter_topic} has records that are not dead letters,"
+            f" `quorumq read {dead_letter_topic}` shows them{ended}"
+        )
+    if output.form == "table":
+        for row in rows:
+            if "last_at_ms" in row:
+                row["last_at"] = shown_time(row.pop("last_at_ms"))
+    output.items(rows, _COLUMNS)
+
+
+async def _unsettled(
+    client: Client, topic: str, count: int
+) -> tuple[list[pb.ListedDeadLetter], int] | None:
+    """Returns the first dead letters and the number of other records, at most `count` of each.
+
+    Returns None if a partition cannot list them, because it has no leader or an older one.
+    """
+    letters, others, token = list[pb.ListedDeadLetter](), 0, ""
+    while True:
+        page = await client.admin.summarize_dead_letters(
+            topic, max_records=1, page_token=token, list_letters=True
+        )
+        counted = page.ungrouped_records + sum(group.record_count for group in page.groups)
+        if counted != len(page.letters) or any(part.HasField("error") for part in page.scanned):
+            return None
+        letters += page.letters
+        others, token = others + page.other_records, page.next_page_token
+        # An ordinary topic, given by mistake, may be too long to be read to its end.
+        if not token or max(len(letters), others) >= count:
+            return letters[:count], min(others, count)
+
+
+async def _read_all(reader: Reader, count: int) -> tuple[list[dict[str, Any]], int]:
+    """Lists settled dead letters too, and waits for partitions that have no leader."""
+    rows, others = list[dict[str, Any]](), 0
+    async with reader as records:
+        async for record in records:
+            if row := _letter_dict(record):
+                rows.append(row)
+            else:
+                others += 1
+            if count in (len(rows), others):
+                break
+    return rows, others
+
+
+def _letter_dict(record: Record) -> dict[str, Any] | None:
+    """What the broker noted stands beside the record's own fields. None: it is no dead letter."""
+    notes = {
+        header.name.removeprefix(LETTER_PREFIX).replace("-", "_"): header.value
+        for header in record.headers
+        if header.name.startswith(LETTER_PREFIX)
+    } or _death_notes(record)
+    if not notes:
+        return None
+    shown = record_dict(record)
+    del shown["topic"]
+    renamed = {"partition": "source_partition", "offset": "source_offset"}
+    return shown | {renamed.get(name, name): value for name, value in notes.items()}
+
+
+def _death_notes(record: Record) -> dict[str, Any]:
+    """Describes a record that came through an exchange in the terms of a dead-letter topic."""
+    value = next((one.value for one in record.headers if one.name == DEATHS_HEADER), None)
+    if not isinstance(value, bytes) or (history := parse_deaths(value)) is None:
+        return {}
+    death, origin = history.deaths[0], history.origin
+    notes = {
+        "reason": reason_of(history),
+        "queue": death.queue,
+        "topic": origin.topic or death.queue,
+        "last_at_ms": origin.at_ms or death.first_at_ms,
+    }
+    if origin.topic:
+        notes["subscription"], notes["attempts"] = origin.subscription, origin.failed_attempts
+        notes["partition"], notes["offset"] = origin.partition, origin.offset
+    return notes
+
+
+@command.command("summary")
+@click.argument("dead_letter_topic", shell_complete=complete_topic)
+@click.option(
+    "--max-records",
+    type=click.IntRange(1),
+    default=200_000,
+    show_default=True,
+    help="Stop at the end of the page that reaches this many records.",
+)
+@click.option("--page-token", default="", help="Continue the summary that printed this token.")
+@click.pass_context
+def summary(ctx: click.Context, dead_letter_topic: str, max_records: int, page_token: str) -> None:
+    """Count unsettled dead letters by source and failure reason."""
+
+    async def work(client: Client) -> pb.SummarizeDeadLettersResponse:
+        await _warn_of_delays(client, dead_letter_topic)
+        return await client.admin.summarize_dead_letters(
+            dead_letter_topic, max_records=max_records, page_token=page_token
+        )
+
+    response = run(ctx, work)
+    output = Output(settings_of(ctx).output)
+    if output.form != "table":
+        output.one(as_dict(response))
+        return
+    rows = [
+        as_dict(group)
+        | {
+            "last_at": shown_time(group.last_at_ms),
+            "examples": [f"{one.partition}:{one.offset}" for one in group.examples[:3]],
+        }
+        for group in response.groups
+    ]
+    output.items(rows, _SUMMARY_COLUMNS)
+    if response.ungrouped_records:
+        failures.warn(f"{response.ungrouped_records:,} dead letters are in further, smaller groups")
+    if response.other_records:
+        failures.warn(f"{response.other_records:,} records are not dead letters")
+    for part in response.scanned:
+        if part.HasField("error"):
+            failures.warn(f"partition {part.partition} was skipped: {part.error.message}")
+    if response.next_page_token:
+        records = sum(part.scanned_records for part in response.scanned)
+        failures.warn(
+            f"only {records:,} records were read; raise --max-records, or continue with"
+            f" --page-token {response.next_page_token}"
+        )
+
+
+@command.command("redrive")
+@click.argument("dead_letter_topic", shell_complete=complete_topic)
+@_filters
+@click.option("--rate", type=click.IntRange(1), default=None, help="Maximum records per second.")
+@click.option(
+    "--unsettled-in",
+    metavar="SUBSCRIPTION",
+    help="Only records that this queue of the dead-letter topic has not settled.",
+)
+@click.option(
+    "--to",
+    "destination",
+    nargs=2,
+    metavar="TOPIC SUBSCRIPTION",
+    help="Move the records to this queue instead of their sources.",
+)
+@_dry_run
+@yes_option
+@wait_option
+@click.pass_context
+def redrive(
+    ctx: click.Context,
+    /,
+    dead_letter_topic: str,
+    rate: int | None,
+    dry_run: bool,
+    yes: bool,
+    wait: bool,
+    **filters: Any,
+) -> None:
+    """Return unsettled dead letters to their source subscriptions.
+
+    Each record is requeued once with its failure count reset, and is removed from the dead-letter
+    topic. Other subscriptions do not receive it. Use `quorumq cluster cancel` to stop a redrive.
+    """
+    _move(ctx, dead_letter_topic, filters, rate=rate, dry_run=dry_run, yes=yes, wait=wait)
+
+
+@command.command("purge")
+@click.argument("dead_letter_topic", shell_complete=complete_topic)
+@_filters
+@_dry_run
+@yes_option
+@wait_option
+@click.pass_context
+def purge(
+    ctx: click.Context,
+    /,
+    dead_letter_topic: str,
+    dry_run: bool,
+    yes: bool,
+    wait: bool,
+    **filters: Any,
+) -> None:
+    """Delete dead letters, including settled ones that are still stored."""
+    _move(ctx, dead_letter_topic, filters, dry_run=dry_run, discard=True, yes=yes, wait=wait)
+
+
+def _confirm_move(ctx: click.Context, topic: str, *, discard: bool, yes: bool) -> None:
+    """A purge always needs consent. A redrive asks only at a terminal, about live messages."""
+    doing, is_terminal = "deleting dead letters", sys.stdin.isatty()
+    if discard and not is_terminal:
+        confirm(yes, doing, "")  # The usage error must not depend on a connection.
+    is_delayed = run(ctx, lambda client: _warn_of_delays(client, topic))
+    if is_terminal and (discard or is_delayed):
+        risk = ", which may be live messages" if is_delayed else ""
+        confirm(yes, doing, f"{'Delete' if discard else 'Redrive'} dead letters of {topic}{risk}?")
+
+
+def _move(
+    ctx: click.Context,
+    dead_letter_topic: str,
+    filters: dict[str, Any],
+    *,
+    rate: int | None = None,
+    dry_run: bool,
+    discard: bool = False,
+    yes: bool,
+    wait: bool,
+) -> None:
+    for name in ("topic", "subscription", "reason"):
+        if filters[name] == "":  # on the wire this means all of them
+            raise click.UsageError(f"--{name} is empty")
+    if filters.get("unsettled_in") == "" or "" in (filters.get("destination") or ()):
+        raise click.UsageError("--unsettled-in and --to need names that are not empty")
+    if filters["subscription"] is not None and filters["topic"] is None:
+        raise click.UsageError("--subscription needs --topic: each topic has its own")
+    key = filters["key"]
+    records = [parse_place(text, form="PARTITION:OFFSET") for text in filters["records"]]
+    _confirm_move(ctx, dead_letter_topic, discard=discard, yes=yes or dry_run)
+
+    async def start(client: Client) -> pb.Operation:
+        return await client.admin.redrive(
+            dead_letter_topic,
+            topic=filters["topic"] or "",
+            subscription=filters["subscription"] or "",
+            reason_contains=filters["reason"] or "",
+            reason=filters["exact_reason"],
+            records=records or None,
+            key=None if key is None else key.encode(),
+            max_records=filters["count"] or 0,
+            records_per_s_max=rate or 0,
+            dry_run=dry_run,
+            discard=discard,
+            unsettled_in=filters.get("unsettled_in") or "",
+            destination=filters.get("destination"),
+        )
+
+    if dry_run:
+        verb = "deleted" if discard else "redriven"
+        print(f"dry run: matching dead letters are counted, and none is {verb}", file=sys.stderr)
+    operate(ctx, start, wait=wait)

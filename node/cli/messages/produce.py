@@ -1,0 +1,335 @@
+"""`quorumq produce`: each line of a file or of standard input becomes a record."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import time
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import click
+
+from cluster.tasks import TaskGroup
+from node.cli.completion import complete_topic
+from node.cli.framework import failures
+from node.cli.framework.numbers import FiniteRange, Milliseconds
+from node.cli.framework.output import Output, shown_bytes
+from node.cli.framework.session import failed, options, parse_pairs, run, settings_of
+from node.cli.messages.lines import lines
+from node.cli.messages.produce_input import (
+    JsonLineSender,
+    ProduceSettings,
+    TextLineSender,
+    parse_separator,
+)
+from node.cli.messages.read_ahead import ReadAhead
+from node.cli.messages.text_encoding import encoding_option
+from quorumq import Client, Producer, RecordFuture, RecordOptions
+from quorumq.batching import Batch
+from quorumq.errors import BufferFull, QuorumqError, from_message
+from quorumq.v1.records_pb2 import FEATURE_DEDUP_ID
+
+_READY_EVERY = 256  # records; lets answers be read and waits for room in the buffer
+_PROGRESS_S = 0.5
+_LAST_ANSWERS_S = 1.0  # for what is under way when a line has failed
+_AHEAD_S = 0.002  # how far ahead of its rate a producer may be: timers are not exact
+
+
+class Sent:
+    """Lines that were sent, and which of them are stored. Those of a batch are, or are not, as a
+    whole."""
+
+    def __init__(self) -> None:
+        self.records = self.value_bytes = self.duplicates = 0
+        self.line_number = 1  # This is the next line. Blank JSON lines are not records.
+        # For each unconfirmed batch: the number of records before it, and its first line.
+        self._open: dict[Batch, tuple[int, int]] = {}
+        self.failure: QuorumqError | None = None  # why the first batch that failed did
+        self._failed = asyncio.Event()
+
+    def add(self, batch: Batch, value_bytes: int) -> None:
+        if batch.count == 1:  # it begins with this line
+            self._open[batch] = (self.records, self.line_number)
+            batch.waiters.append(partial(self._resolved, batch))
+        self.records += 1
+        self.line_number += 1
+        self.value_bytes += value_bytes
+
+    def _resolved(self, batch: Batch) -> None:
+        error = batch.first_error()
+        if error is None:
+            del self._open[batch]
+            if batch.features & 1 << FEATURE_DEDUP_ID:
+                results = (RecordFuture(batch, index).result() for index in range(batch.count))
+                self.duplicates += sum(result.duplicate for result in results)
+        elif self.failure is None:
+            self.failure = error
+            self._failed.set()
+
+    async def fail(self) -> None:
+        """Raises `failure` as soon as there is one."""
+        await self._failed.wait()
+        assert self.failure is not None
+        raise self.failure
+
+    def ended_by(self, error: QuorumqError | failures.CommandFailed) -> failures.CommandFailed:
+        """With where to go on. Nothing is under way any more."""
+        error = self.failure or error
+        failure = failed(error, changes=True) if isinstance(error, QuorumqError) else error
+        missing = {b: before for b, before in self._open.items() if not b.is_stored}
+        before, line_number = min(missing.values(), default=(self.records, self.line_number))
+        behind = self.records - before - sum(batch.count for batch in missing)
+        in_doubt = sum(
+            batch.count
+            for batch in missing
+            if (why := batch.first_error()) is not None and not why.outcome_known
+        )
+        text = f"line {line_number}: {failure.message}; {before} before it are stored"
+        if behind:
+            text += f", and {behind} behind it"
+        if in_doubt:
+            text += f"; {in_doubt} more may be stored"
+        code = failure.exit_code
+        if code in (failures.UNAVAILABLE, failures.OUTCOME_UNKNOWN):
+            # To do all of it again would store some lines twice.
+            is_partly_done = before or behind or in_doubt
+            code = failures.OUTCOME_UNKNOWN if is_partly_done else failures.UNAVAILABLE
+        return failures.CommandFailed(failure.reason, text, exit_code=code)
+
+
+_input = options(
+    click.option(
+        "--input",
+        "input_format",
+        type=click.Choice(["text", "raw", "jsonl"]),
+        default="text",
+        show_default=True,
+        help="text: detect line endings and byte order marks. raw: split at LF and keep all other"
+        " bytes. jsonl: records as printed by `quorumq read -o jsonl`.",
+    ),
+    encoding_option,
+    click.option(
+        "--keep-partitions",
+        is_flag=True,
+        help="With --input jsonl, use each record's partition field even if it has a key.",
+    ),
+    click.option(
+        "--drop-reserved-headers",
+        is_flag=True,
+        help="With --input jsonl, omit the quorumq-* headers of dead letters instead of failing.",
+    ),
+)
+_delivery = options(
+    click.option(
+        "--subject",
+        default="",
+        help="Dot-separated subject for all records, used by subscription filters.",
+    ),
+    click.option(
+        "--priority",
+        type=click.IntRange(0, 9),
+        default=0,
+        show_default=True,
+        help="Queues deliver records of a higher priority first.",
+    ),
+    click.option(
+        "--delay-ms",
+        "--delay",
+        type=Milliseconds(0),
+        help="Delay before queues deliver each record, in milliseconds or with a unit (30s).",
+    ),
+    click.option(
+        "--ttl-ms",
+        "--ttl",
+        type=Milliseconds(1),
+        help="Time to live, in milliseconds or with a unit (1h). Queues do not deliver expired"
+        " records.",
+    ),
+)
+
+
+@click.command("produce")
+@click.argument("topic", shell_complete=complete_topic)
+@click.argument("file", default="-", type=click.Path(allow_dash=True, readable=False))
+@_input
+@click.option("--key", help="Key of all records. Default: none.")
+@click.option(
+    "--key-separator",
+    metavar="TEXT",
+    help="Split each line into key and value at the first occurrence of TEXT. Accepts escapes"
+    " such as \\t and \\x1f.",
+)
+@click.option(
+    "--tombstones",
+    is_flag=True,
+    help="Take each line as a key, and send it without a value. This deletes the key from a"
+    " compacted topic.",
+)
+@click.option(
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Add a header to all records. Can be repeated.",
+)
+@_delivery
+@click.option(
+    "--partition",
+    type=click.IntRange(0),
+    help="Partition of all records. Default: chosen by the key.",
+)
+@click.option(
+    "--rate",
+    type=FiniteRange(min=0, min_open=True),
+    help="Send at most this many records per second.",
+)
+@click.option(
+    "--compression", type=click.Choice(["zstd"]), help="Compression of the batches. Default: none."
+)
+@click.option(
+    "--progress/--no-progress", default=None, help="Show the progress. Default: only on a terminal."
+)
+@click.pass_context
+def command(
+    ctx: click.Context,
+    /,
+    topic: str,
+    file: str,
+    key: str | None,
+    key_separator: str | None,
+    headers: tuple[str, ...],
+    progress: bool | None,
+    **given: Any,
+) -> None:
+    """Produce each line of FILE, or of standard input, as a record of TOPIC.
+
+    Each line is stored once and in order within its partition, even after retries. The command
+    prints a summary when all lines are acknowledged. It stops at the first line that cannot be
+    stored, and reports that line and the number of stored lines.
+
+    With --input jsonl, options override the fields of each record, and --header adds headers.
+    """
+    delivery = RecordOptions(
+        **{name: given.pop(name) for name in ("subject", "priority", "delay_ms", "ttl_ms")}
+    )
+    # --delay-ms 0 has an effect only on JSON records, whose delivery time it clears.
+    has_options = any(delivery) or given["input_format"] == "jsonl"
+    wanted = ProduceSettings(
+        key=None if key is None else os.fsencode(key),
+        key_separator=None if key_separator is None else parse_separator(key_separator),
+        headers=parse_pairs(headers, option="--header"),
+        options=delivery if has_options else None,
+        shows_progress=sys.stderr.isatty() if progress is None else progress,
+        **given,
+    )
+    timeout_ms = int(settings_of(ctx).timeout_s * 1000)
+
+    sent, seconds = run(
+        ctx, lambda client: _produce(client, topic, file, wanted, timeout_ms), changes=True
+    )
+    shown = {
+        "topic": topic,
+        "records": sent.records,
+        "bytes": sent.value_bytes,
+        "seconds": round(seconds, 3),
+        "records_per_s": round(sent.records / max(seconds, 0.001)),
+    }
+    Output(settings_of(ctx).output).one(shown)
+
+
+async def _produce(
+    client: Client, topic: str, file: str, wanted: ProduceSettings, timeout_ms: int
+) -> tuple[Sent, float]:
+    """Returns what was sent and the elapsed time in seconds."""
+    began = time.monotonic()
+    producer = client.producer(
+        topic,
+        compression=wanted.compression,
+        delivery_timeout_ms=timeout_ms,
+        open_timeout_ms=timeout_ms,
+    )
+    try:
+        if wanted.input_format == "jsonl":
+            (metadata,) = (await client.admin.metadata(topic)).topics
+            if metadata.HasField("error"):
+                raise from_message(metadata.error)
+            wanted = replace(wanted, topic_partitions=len(metadata.partitions))
+        await producer.start()
+    except QuorumqError as error:
+        failure = failed(error, changes=False)
+        failure.message += "; no line was sent"
+        raise failure from error
+    async with producer:
+        return await produce_lines(producer, file, wanted), time.monotonic() - began
+
+
+async def produce_lines(producer: Producer, file: str, wanted: ProduceSettings) -> Sent:
+    """Raises CommandFailed."""
+    sent, given = Sent(), lines(file, wanted.input_format, wanted.encoding)
+    try:
+        async with TaskGroup("produce") as tasks:
+            tasks.start(sent.fail(), name="failures")  # also while no line comes
+            await _send(producer, given, wanted, sent)
+            await producer.flush()
+            tasks.cancel()
+    except (QuorumqError, failures.CommandFailed) as error:
+        with contextlib.suppress(QuorumqError, TimeoutError):
+            async with asyncio.timeout(None if sent.failure is None else _LAST_ANSWERS_S):
+                await producer.flush()
+        producer.abort()
+        raise sent.ended_by(error) from error
+    if sent.duplicates:
+        failures.warn(
+            f"{sent.duplicates} of {sent.records} records had a dedup_id that was already stored,"
+            " and were not stored again"
+        )
+    return sent
+
+
+async def _send(
+    producer: Producer, given: AsyncIterator[bytes], wanted: ProduceSettings, sent: Sent
+) -> None:
+    loop = asyncio.get_running_loop()
+    began, shown_at = loop.time(), 0.0
+    is_jsonl = wanted.input_format == "jsonl"
+    send = (JsonLineSender if is_jsonl else TextLineSender)(producer, wanted).send
+    read_ahead = ReadAhead()
+    async for line in given:
+        if is_jsonl and not line.strip():
+            sent.line_number += 1
+            continue
+        if wanted.rate is not None:
+            ahead_s = began + sent.records / wanted.rate - loop.time()
+            if ahead_s > _AHEAD_S:
+                await asyncio.sleep(ahead_s)
+        if sent.records % _READY_EVERY == 0:
+            await producer.ready()
+        while True:
+            try:
+                future, value_bytes = await send(line, sent.line_number)
+                break
+            except BufferFull:
+                await producer.ready()
+            except (ValueError, TypeError) as error:
+                raise failures.bad_input(str(error)) from error
+        sent.add(future.batch, value_bytes)
+        read_ahead.add(future.batch, value_bytes)
+        if read_ahead.is_full:
+            await read_ahead.wait_for_room()
+        if wanted.shows_progress and loop.time() - shown_at >= _PROGRESS_S:
+            shown_at = loop.time()
+            _progress(sent, shown_at - began)
+    if wanted.shows_progress:
+        _progress(sent, loop.time() - began)
+        print(file=sys.stderr)
+
+
+def _progress(sent: Sent, seconds: float) -> None:
+    rate = sent.records / max(seconds, 0.001)
+    text = f"{sent.records:,} records, {shown_bytes(sent.value_bytes)}, {rate:,.0f} a second"
+    print(f"\r{text:<60}", end="", file=sys.stderr, flush=True)

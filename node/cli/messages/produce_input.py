@@ -1,0 +1,175 @@
+"""Turns the input lines of `quorumq produce` into records, according to --input."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+
+import click
+
+from node.cli.framework import failures
+from node.cli.messages.record_json import InputRecord, parse_record
+from quorumq import Producer, RecordFuture, RecordOptions
+
+_ESCAPE = re.compile(rb"\\(x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|[0-3][0-7]{2}|[0tnrfv\\])")
+_RESERVED_HEADER_PREFIX = "quorumq-"
+
+
+@dataclass(frozen=True, slots=True)
+class ProduceSettings:
+    """The options of `quorumq produce`, and the partition count of its topic."""
+
+    key: bytes | None
+    key_separator: bytes | None
+    headers: list[tuple[str, str]]
+    options: RecordOptions | None  # None selects the producer's fast path.
+    partition: int | None
+    rate: float | None
+    compression: str | None
+    shows_progress: bool
+    input_format: str = "text"
+    encoding: str | None = None
+    keep_partitions: bool = False
+    drop_reserved_headers: bool = False
+    tombstones: bool = False
+    topic_partitions: int = 1
+
+    def __post_init__(self) -> None:
+        is_jsonl = self.input_format == "jsonl"
+        if is_jsonl and self.key_separator is not None:
+            raise click.UsageError("--key-separator cannot be used with --input jsonl")
+        if not is_jsonl and (self.keep_partitions or self.drop_reserved_headers):
+            option = "--keep-partitions" if self.keep_partitions else "--drop-reserved-headers"
+            raise click.UsageError(f"{option} requires --input jsonl")
+        if self.keep_partitions and self.partition is not None:
+            raise click.UsageError("--keep-partitions cannot be used with --partition")
+        if self.input_format == "raw" and self.encoding is not None:
+            raise click.UsageError("--encoding cannot be used with --input raw")
+        if self.tombstones and (is_jsonl or self.key is not None or self.key_separator is not None):
+            raise click.UsageError(
+                "--tombstones takes each line as a key, so it cannot be used with --key,"
+                " --key-separator or --input jsonl"
+            )
+
+    def keyed(self, line: bytes) -> tuple[bytes | None, bytes | None]:
+        """Returns the key and the value of a line."""
+        if self.tombstones:
+            return line, None
+        if self.key_separator is None:
+            return self.key, line
+        before, separator, after = line.partition(self.key_separator)
+        return (before, after) if separator else (self.key, line)
+
+
+def parse_separator(text: str) -> bytes:
+    """Expands backslash escapes. A backslash that begins no escape stands for itself."""
+
+    def expand(match: re.Match[bytes]) -> bytes:
+        encoding = "utf-8" if match[1].startswith(b"u") else "latin-1"
+        return match[0].decode("unicode_escape").encode(encoding, "surrogatepass")
+
+    separator = _ESCAPE.sub(expand, os.fsencode(text))
+    if not separator:
+        raise click.UsageError("--key-separator is empty")
+    if b"\n" in separator:
+        raise click.UsageError("--key-separator cannot contain a newline, which ends a record")
+    return separator
+
+
+class TextLineSender:
+    """Sends text or raw lines, and warns once about each sign of misread input."""
+
+    def __init__(self, producer: Producer, settings: ProduceSettings) -> None:
+        self._producer = producer
+        self._settings = settings
+        self._checks_separator = settings.key_separator is not None
+        self._checks_encoding = self._checks_line_ends = settings.input_format == "text"
+
+    async def send(self, line: bytes, number: int) -> tuple[RecordFuture, int]:
+        """Returns the record's future and the size of its value."""
+        settings = self._settings
+        key, value = settings.keyed(line)
+        if key is None and self._checks_separator:
+            self._checks_separator = False
+            separator = os.fsdecode(settings.key_separator or b"")
+            failures.warn(
+                f"line {number} does not contain the key separator {separator!r};"
+                " such lines are stored without a key"
+            )
+        if self._checks_line_ends and (line if value is None else value).find(b"\r") >= 0:
+            self._checks_line_ends = False
+            failures.warn(
+                f"line {number} contains a carriage return, which is stored as data because the"
+                " input has LF line endings (--input raw disables this warning)"
+            )
+        if self._checks_encoding and not line.isascii():
+            self._check_encoding(line, number)
+        future = self._producer.send(
+            value,
+            key=key,
+            headers=settings.headers,
+            partition=settings.partition,
+            options=settings.options,
+        )
+        return future, len(value or b"")
+
+    def _check_encoding(self, line: bytes, number: int) -> None:
+        try:
+            line.decode()
+        except UnicodeDecodeError:
+            self._checks_encoding = False
+            failures.warn(
+                f"line {number} is not valid UTF-8; such lines are stored unchanged. Use --encoding"
+                " (for example cp1252) to convert text, or --input raw for binary data"
+            )
+
+
+class JsonLineSender:
+    """Sends records given as JSON objects. Command-line options override their fields."""
+
+    def __init__(self, producer: Producer, settings: ProduceSettings) -> None:
+        self._producer = producer
+        self._settings = settings
+        given = (settings.options or RecordOptions())._asdict()
+        self._overrides = {name: value for name, value in given.items() if value}
+        for relative, absolute in (("delay_ms", "deliver_at_ms"), ("ttl_ms", "expires_at_ms")):
+            if given[relative] is not None:
+                self._overrides[absolute] = None
+        self._last_had_dedup_id = False
+
+    async def send(self, line: bytes, number: int) -> tuple[RecordFuture, int]:
+        """Returns the record's future and the size of its value. Raises ValueError."""
+        record, settings = parse_record(line), self._settings
+        headers = [h for h in record.headers if not h.name.startswith(_RESERVED_HEADER_PREFIX)]
+        if len(headers) < len(record.headers) and not settings.drop_reserved_headers:
+            raise ValueError(
+                f"only the broker can set headers that begin with {_RESERVED_HEADER_PREFIX!r};"
+                " use --drop-reserved-headers to omit them"
+            )
+        if (record.dedup_id is not None) != self._last_had_dedup_id:
+            # The producer batches records with and without an id separately, in no mutual order.
+            await self._producer.flush()
+            self._last_had_dedup_id = record.dedup_id is not None
+        key = record.key if settings.key is None else settings.key
+        options = record.options._replace(**self._overrides)
+        future = self._producer.send(
+            record.value,
+            key=key,
+            headers=[*headers, *settings.headers],
+            partition=self._partition(record, key),
+            timestamp_ms=record.timestamp_ms,
+            dedup_id=record.dedup_id,
+            options=options if any(options) else None,
+        )
+        return future, len(record.value or b"")
+
+    def _partition(self, record: InputRecord, key: bytes | None) -> int | None:
+        if self._settings.partition is not None or record.partition is None:
+            return self._settings.partition
+        if self._settings.keep_partitions:
+            return record.partition
+        # A key or id must go where other producers send it, whatever the source's partition count.
+        if key is not None or record.dedup_id is not None:
+            return None
+        return record.partition % self._settings.topic_partitions

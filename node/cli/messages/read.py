@@ -1,0 +1,175 @@
+"""`quorumq read`: records as they lie in the log, to the end or for ever."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+
+import click
+
+from node.base.config_values import ValueRefused, parse_duration_ms
+from node.cli.completion import complete_topic
+from node.cli.framework import failures
+from node.cli.framework.jms_bodies import readable_value
+from node.cli.framework.output import ItemPrinter, json_line, record_dict, shown
+from node.cli.framework.session import failed, run, settings_of
+from quorumq import Client, ConsumedRecord, Record, Start, Time
+from quorumq.errors import Corrupt, RecordTooLarge
+
+MESSAGE_BYTES_MAX = 18 << 20  # the largest record there may be
+
+
+def parse_start(ctx: click.Context, param: click.Parameter, value: str) -> Start:
+    """Raises click.BadParameter."""
+    match value:
+        case "earliest":
+            return "earliest"
+        case "latest":
+            return "latest"
+    if value.isdecimal():
+        return int(value)
+    # A unit is required, because -10 could also mean the last ten records.
+    if value.startswith(("-", "now-")) and value[-1].isalpha():
+        try:
+            age_ms = parse_duration_ms(0)(value.partition("-")[2])
+        except ValueRefused as error:
+            raise click.BadParameter(str(error), ctx, param) from None
+        return Time(max(0, int(time.time() * 1000) - age_ms))
+    try:
+        moment = datetime.fromisoformat(value).timestamp()
+    except ValueError:
+        raise click.BadParameter(
+            f"{value!r} is none of: earliest, latest, an offset, a time such as -1h,"
+            " 2026-01-31T12:00 (local) or 2026-01-31T12:00Z",
+            ctx,
+            param,
+        ) from None
+    if moment < 0:
+        raise click.BadParameter(f"{value!r} is before 1970", ctx, param)
+    return Time(int(moment * 1000))
+
+
+@contextmanager
+def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
+    """Each partition has offsets of its own, so an offset that is right for one may be beyond the
+    end of another. Raises CommandFailed, which then says what to do."""
+    try:
+        yield
+    except failures.CommandFailed as error:
+        if partitions or error.reason != "OFFSET_OUT_OF_RANGE":
+            raise
+        hint = "If the topic has several partitions, choose one with --partition"
+        raise failures.CommandFailed(error.reason, f"{error.message}. {hint}") from error
+
+
+@click.command("read")
+@click.argument("topic", shell_complete=complete_topic)
+@click.option(
+    "--from",
+    "start",
+    callback=parse_start,
+    default="earliest",
+    show_default=True,
+    metavar="START",
+    help="Start position: earliest, latest, an offset, an ISO 8601 time, or a relative time"
+    " such as -1h.",
+)
+@click.option(
+    "--partition",
+    "partitions",
+    type=click.IntRange(0),
+    multiple=True,
+    help="Read only this partition. Can be repeated.",
+)
+@click.option("--follow", is_flag=True, help="Wait for new records at the end.")
+@click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
+@click.option(
+    "--by-created",
+    is_flag=True,
+    help="Compare the start time with producer timestamps instead of append times.",
+)
+@click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
+@click.pass_context
+def command(
+    ctx: click.Context,
+    /,
+    topic: str,
+    start: Start,
+    partitions: tuple[int, ...],
+    follow: bool,
+    count: int | None,
+    by_created: bool,
+    value_only: bool,
+) -> None:
+    """Read records from TOPIC, by default from beginning to end.
+
+    The table format prints one line per record: partition:offset, key and value, separated by tabs.
+    Unreadable records are reported on standard error and skipped, and the exit code is nonzero.
+    """
+    settings = settings_of(ctx)
+    printer = Printer(VALUE if value_only else settings.output)
+
+    async def work(client: Client) -> failures.CommandFailed | None:
+        trouble: failures.CommandFailed | None = None
+        reader = client.reader(
+            topic,
+            start=start,
+            partitions=partitions or None,
+            follow=follow,
+            by_created=by_created,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+            timeout_ms=int(settings.timeout_s * 1000),
+        )
+        left = count
+        async with reader:
+            batches = reader.batches()
+            while left is None or left > 0:
+                try:
+                    batch = await anext(batches, None)
+                except (Corrupt, RecordTooLarge) as error:
+                    trouble = failed(error, changes=False)
+                    failures.tell(trouble.reason, trouble.message)
+                    batches = reader.batches()  # goes on behind it
+                    continue
+                if batch is None:
+                    break
+                records = batch.records()[:left]
+                printer.print(records)
+                left = None if left is None else left - len(records)
+        return trouble
+
+    try:
+        with one_start_for_all(partitions):
+            trouble = run(ctx, work)
+    finally:
+        printer.end()
+    if trouble is not None:
+        ctx.exit(trouble.exit_code)
+
+
+VALUE = "value"
+
+
+class Printer(ItemPrinter[Record | ConsumedRecord]):
+    """`form` may also be `VALUE`."""
+
+    def __init__(self, form: str) -> None:
+        super().__init__(form, _LINES.get(form, _json_line))
+
+
+def _value_line(record: Record | ConsumedRecord) -> bytes:
+    return record.value or b""
+
+
+def _table_line(record: Record | ConsumedRecord) -> bytes:
+    place = f"{record.partition}:{record.offset}"
+    return f"{place}\t{shown(record.key)}\t{shown(readable_value(record))}".encode()
+
+
+def _json_line(record: Record | ConsumedRecord) -> bytes:
+    return json_line(record_dict(record)).encode()
+
+
+_LINES = {VALUE: _value_line, "table": _table_line}

@@ -1,0 +1,187 @@
+"""`quorumq record`."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_topic
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.jms_bodies import readable_value
+from node.cli.framework.output import Output, as_dict, record_dict, shown_time
+from node.cli.framework.session import parse_place, run, settings_of
+from node.cli.messages.read import parse_start
+from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
+from quorumq import Client, Start
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND
+
+_STATES = {
+    "waiting": pb.RECORD_STATE_WAITING,
+    "leased": pb.RECORD_STATE_LEASED,
+    "delayed": pb.RECORD_STATE_DELAYED,
+    "dead-lettering": pb.RECORD_STATE_DEAD_LETTERING,
+}
+_BROWSE_COLUMNS = (
+    ("partition", "partition"),
+    ("offset", "offset"),
+    ("entry id", "entry_id"),
+    ("state", "state"),
+    ("deliveries", "delivery_count"),
+    ("failures", "failed_attempts"),
+    ("session", "session_id"),
+    ("key", "key"),
+    ("value", "value"),
+)
+_CANCEL_COLUMNS = (
+    ("partition", "partition"),
+    ("offset", "offset"),
+    ("dedup id", "dedup_id"),
+    ("outcome", "outcome"),
+)
+
+
+@click.group("record", cls=CommandGroup)
+def command() -> None:
+    """Inspect and cancel records."""
+
+
+@command.command("get")
+@click.argument("topic", shell_complete=complete_topic)
+@click.argument("partition", type=click.IntRange(0))
+@click.argument("offset", type=click.IntRange(0))
+@click.option("--value", "value_only", is_flag=True, help="Print only the bytes of the value.")
+@click.pass_context
+def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only: bool) -> None:
+    """Show the record at OFFSET of PARTITION."""
+
+    record, entry_id = run(ctx, lambda client: client.admin.get_entry(topic, partition, offset))
+    if value_only:
+        sys.stdout.buffer.write(record.value or b"")
+        return
+    shown = record_dict(record)
+    output = Output(settings_of(ctx).output)
+    if output.form == "table":
+        shown["value"] = readable_value(record)
+        shown["timestamp"] = shown_time(record.timestamp_ms)
+        shown["append_time"] = shown_time(record.append_time_ms)
+        shown["entry_id"] = entry_id
+    output.one(shown)
+
+
+@command.command("browse")
+@queue_or_subscription_arguments
+@click.option("--partition", type=click.IntRange(0), help="Show only this partition.")
+@click.option(
+    "--state",
+    "states",
+    type=click.Choice(list(_STATES)),
+    multiple=True,
+    help="Show only records in this state. Can be repeated.",
+)
+@click.option(
+    "--from",
+    "start",
+    callback=parse_start,
+    default="earliest",
+    metavar="START",
+    help="Begin at an offset, an ISO 8601 time, or a relative time such as -1h.",
+)
+@click.option("--key", help="Show only records with this key.")
+@click.option("--header", metavar="NAME[=VALUE]", help="Show only records with this header.")
+@click.option(
+    "--selector",
+    default="",
+    metavar="CONDITION",
+    help="Show only records that match this SQL-92 condition on headers.",
+)
+@click.option(
+    "--count",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Show at most this many records.",
+)
+@click.pass_context
+def browse(
+    ctx: click.Context,
+    /,
+    topic: str,
+    subscription: str,
+    partition: int | None,
+    states: tuple[str, ...],
+    start: Start,
+    key: str | None,
+    header: str | None,
+    selector: str,
+    count: int,
+) -> None:
+    """List a queue's unsettled records without consuming them.
+
+    A record is waiting (ready for a consumer), leased (held by a consumer), delayed (scheduled for
+    later delivery or a retry) or dead-lettering (being moved to the dead-letter topic).
+    """
+    name, equals, value = (header or "").partition("=")
+    if header is not None and not name:
+        raise click.BadParameter(f"{header!r} is not NAME or NAME=VALUE", param_hint="--header")
+
+    async def work(client: Client) -> list[pb.BrowsedRecord]:
+        found: list[pb.BrowsedRecord] = []
+        async for record in client.admin.browse_records(
+            topic,
+            subscription,
+            partition=partition,
+            start=start,
+            states=[_STATES[state] for state in states],
+            key=None if key is None else key.encode(),
+            header=(name, value.encode() if equals else None) if header else None,
+            selector=selector,
+        ):
+            found.append(record)
+            if len(found) == count:
+                break
+        return found
+
+    rows = [_browsed_dict(record) for record in run(ctx, work)]
+    Output(settings_of(ctx).output).items(rows, _BROWSE_COLUMNS)
+
+
+def _browsed_dict(browsed: pb.BrowsedRecord) -> dict[str, Any]:
+    shown = as_dict(browsed)
+    shown.update(shown.pop("record", {}))
+    return shown
+
+
+@command.command("cancel")
+@subscription_arguments
+@click.argument("places", nargs=-1, metavar="[PARTITION:OFFSET]...")
+@click.option(
+    "--dedup-id", "dedup_ids", multiple=True, help="Cancel the record with this dedup_id."
+)
+@click.pass_context
+def cancel(
+    ctx: click.Context,
+    topic: str,
+    subscription: str,
+    places: tuple[str, ...],
+    dedup_ids: tuple[str, ...],
+) -> int:
+    """Cancel delivery of records in a queue subscription.
+
+    The records remain in the topic for other subscriptions and readers. A consumer that is already
+    processing one is not interrupted. The exit code is 3 if a record was not found.
+    """
+    if not places and not dedup_ids:
+        raise click.UsageError("give records as PARTITION:OFFSET, or --dedup-id")
+    wanted = [parse_place(place, form="PARTITION:OFFSET") for place in places]
+
+    async def work(client: Client) -> list[pb.CancelResult]:
+        return await client.admin.cancel_records(topic, subscription, wanted, dedup_ids=dedup_ids)
+
+    results = run(ctx, work, changes=True)
+    Output(settings_of(ctx).output).items([as_dict(row) for row in results], _CANCEL_COLUMNS)
+    is_missing = any(row.outcome == SETTLEMENT_OUTCOME_NOT_FOUND for row in results)
+    return failures.NOT_FOUND if is_missing else failures.OK

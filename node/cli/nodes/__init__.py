@@ -1,0 +1,1 @@
+"""Implements the commands that run, administer and measure a cluster."""

@@ -1,0 +1,599 @@
+"""`quorumq cluster`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Awaitable
+from datetime import timedelta
+from typing import Any
+
+import click
+
+from node.base.config_values import ValueRefused, parse_endpoint
+from node.cli.completion import complete_topic
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_bytes, table
+from node.cli.framework.quantities import shown_duration
+from node.cli.framework.session import confirm, options, run, settings_of, target_of, yes_option
+from node.cli.framework.target import ClusterTarget
+from node.cli.nodes import recovery, set_aside
+from node.cli.nodes.operations import operate, show_operation, wait_option
+from quorumq import Client, QuorumqError
+from quorumq.errors import from_message
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import errors_pb2
+
+_NODE_COLUMNS = (
+    "node",
+    "state",
+    "zone",
+    "clients",
+    "peers",
+    "version",
+    "replicas",
+    "leaders",
+    "disk free",
+    "clock skew",
+)
+_WORKER_COLUMNS = ("node", "worker", "member id", "state", "replicas", "leaders")
+_OPERATION_COLUMNS = (
+    ("operation", "operation_id"),
+    ("kind", "kind"),
+    ("state", "state"),
+    ("node", "node_id"),
+    ("topic", "topic"),
+    ("done", "steps_done"),
+    ("of", "steps_total"),
+    ("progress", "progress"),
+)
+_CLOCK_SKEW_MS_MAX = 500
+_OTHERS_TIMEOUT_MS = 3_000
+
+
+def _parse_endpoint(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    """Raises click.BadParameter."""
+    try:
+        return parse_endpoint(value)
+    except ValueRefused as error:
+        raise click.BadParameter(str(error), ctx, param) from None
+
+
+_node_id = click.argument("node_id", type=click.IntRange(1, (1 << 31) - 1))
+
+
+@click.group("cluster", cls=CommandGroup)
+def command() -> None:
+    """Inspect and administer the cluster."""
+
+
+# --- looking --------------------------------------------------------------------------------------
+
+
+@command.command("status")
+@click.option("--workers", is_flag=True, help="Also list the worker processes of each node.")
+@click.pass_context
+def status(ctx: click.Context, workers: bool) -> None:
+    """Show nodes, replica counts and disk space, as reported by the controller leader."""
+    cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
+    output = Output(settings_of(ctx).output)
+    if output.form != "table":
+        output.one(as_dict(cluster))
+        return
+    controller = str(cluster.controller.node_id) if cluster.HasField("controller") else "-"
+    output.one(
+        {
+            "cluster": cluster.cluster_id,
+            "controller": f"node {controller}",
+            **as_dict(cluster.counts),
+        }
+    )
+    protocols = sorted({name for node in cluster.nodes for name in node.protocol_endpoints})
+    rows = [
+        [*_node_row(node), *(node.protocol_endpoints.get(name, "-") for name in protocols)]
+        for node in cluster.nodes
+    ]
+    columns = [*_NODE_COLUMNS, *protocols]
+    if any(node.workers for node in cluster.nodes):
+        columns.insert(2, "workers")
+        for row, node in zip(rows, cluster.nodes, strict=True):
+            row.insert(2, _worker_count(node))
+    table(rows, columns)
+    if workers:
+        table([row for node in cluster.nodes for row in _worker_rows(node)], _WORKER_COLUMNS)
+
+
+@command.command("health")
+@click.option("--strict", is_flag=True, help="Also exit with code 1 if there are warnings.")
+@click.pass_context
+def health(ctx: click.Context, strict: bool) -> int:
+    """Check cluster health; exit with code 1 if unhealthy.
+
+    A cluster is healthy when the controller has a leader, every node is reachable with all of its
+    workers, enough disk space and an accurate clock, and every partition has a leader and all
+    replicas in sync.
+
+    Warnings name risks that waiting does not resolve, such as topics with too few replicas to
+    survive the failure of a node. They go to standard error.
+    """
+    cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
+    problems, seen_by = problems_of(cluster), _viewer(cluster)
+    warnings = warnings_of(cluster)
+    output = Output(settings_of(ctx).output)
+    if output.form != "table":
+        verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
+        output.one({**verdict, "seen_by": seen_by})
+    else:
+        print("\n".join([f"as node {seen_by} sees it:", *problems]) if problems else "healthy")
+        sys.stdout.flush()
+        for warning in warnings:
+            failures.warn(warning)
+    return failures.OTHER if problems or (strict and warnings) else failures.OK
+
+
+@command.command("operations")
+@click.option("--running", is_flag=True, help="Show only running operations.")
+@click.pass_context
+def operations(ctx: click.Context, running: bool) -> None:
+    """List operations, newest first."""
+
+    found = run(ctx, lambda client: client.admin.list_operations(running_only=running))
+    rows = [as_dict(operation) for operation in found]
+    Output(settings_of(ctx).output).items(rows, _OPERATION_COLUMNS)
+
+
+@command.command("cancel")
+@click.argument("operation_id", metavar="OPERATION")
+@click.pass_context
+def cancel(ctx: click.Context, operation_id: str) -> None:
+    """Cancel a drain, removal or redrive. Completed steps are not undone."""
+    operation = run(ctx, lambda client: client.admin.cancel_operation(operation_id))
+    show_operation(ctx, operation)
+
+
+async def _seen(client: Client, target: ClusterTarget) -> pb.GetClusterResponse:
+    """As the controller's leader sees it. A node that sees no leader may be cut off itself: so the
+    others are asked, and its own view is shown only if none of them sees one."""
+    cluster = await client.admin.get_cluster()
+    if cluster.HasField("controller"):
+        return cluster
+    others = [node for node in cluster.nodes if node.node_id != cluster.answering_node_id]
+    views = (_seen_through(target, node.client_endpoint) for node in others)
+    for seen in await asyncio.gather(*views):
+        if seen is not None and seen.HasField("controller"):
+            failures.warn(
+                f"node {cluster.answering_node_id} sees no leader of the controller, and node"
+                f" {seen.answering_node_id} does: the first one is cut off from the others. Check"
+                " its peer_advertise, and the network between them"
+            )
+            return seen
+    return cluster
+
+
+async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterResponse | None:
+    """None if nobody answers there."""
+    try:
+        async with target.connect(endpoint=endpoint, timeout_s=_OTHERS_TIMEOUT_MS / 1000) as client:
+            client.admin.timeout_ms = _OTHERS_TIMEOUT_MS
+            return await client.admin.get_cluster()
+    except (QuorumqError, ValueError):
+        return None
+
+
+def _viewer(cluster: pb.GetClusterResponse) -> int:
+    if cluster.HasField("controller"):
+        return cluster.controller.node_id
+    return cluster.answering_node_id
+
+
+def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
+    """One line each; [] = all is well."""
+    problems = []
+    if not cluster.HasField("controller"):
+        problems.append("the controller has no leader")
+    if cluster.clock_jump_ms and not cluster.clock_jump_may_be_downtime:
+        problems.append(_clock_jump(cluster))
+    for node in cluster.nodes:
+        occupant = _occupant_problem(node)
+        if node.state == pb.NODE_STATE_DEAD:
+            problems.append(f"node {node.node_id} is dead: silent for {node.silent_ms // 1000} s")
+        elif node.connection_trouble and not occupant:
+            problems.append(
+                f"node {node.node_id} gets nothing: it cannot be reached at {node.peer_endpoint}"
+                f" ({node.connection_trouble}). Check its peer_advertise"
+            )
+        elif not node.connection_trouble:
+            problems += [_worker_problem(node, one) for one in node.workers if _is_down(one)]
+        if occupant:
+            problems.append(occupant)
+        if node.disk_full:
+            room = shown_bytes(node.disk_free_bytes)
+            problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
+            problems += [set_aside.describe(cluster, node, one) for one in node.set_aside]
+        if node.salvaged_replicas:
+            problems.append(
+                f"node {node.node_id} has {node.salvaged_replicas:,} replicas that were salvaged"
+                " from a damaged disk. If they have no leader, see"
+                " `quorumq cluster recover --all --dry-run`"
+            )
+        if node.state == pb.NODE_STATE_ACTIVE and abs(node.clock_skew_ms) > _CLOCK_SKEW_MS_MAX:
+            skew = shown_duration(node.clock_skew_ms)
+            problems.append(f"the clock of node {node.node_id} is {skew} off")
+    if cluster.counts.leaderless_partitions:
+        problems.append(f"{cluster.counts.leaderless_partitions} partitions have no leader")
+    if cluster.counts.under_replicated_partitions:
+        count = cluster.counts.under_replicated_partitions
+        missing = sorted({n for node in cluster.nodes for n in node.out_of_sync_node_ids})
+        where = f", on {', '.join(f'node {n}' for n in missing)}" if missing else ""
+        problems.append(f"{count} partitions lack a replica that is in sync{where}")
+    return problems
+
+
+def _is_down(worker: pb.WorkerInfo) -> bool:
+    return worker.state == pb.NODE_STATE_DEAD or bool(worker.connection_trouble)
+
+
+def _worker_problem(node: pb.NodeInfo, worker: pb.WorkerInfo) -> str:
+    why = worker.connection_trouble
+    if worker.state == pb.NODE_STATE_DEAD:
+        why = f"silent for {worker.silent_ms // 1000} s"
+    return (
+        f"worker {worker.worker} of node {node.node_id} is down: {why}. The node restarts it, and"
+        " its log has the cause"
+    )
+
+
+def _clock_jump(cluster: pb.GetClusterResponse) -> str:
+    span = timedelta(seconds=round(abs(cluster.clock_jump_ms) / 1000))
+    if cluster.clock_jump_ms < 0:
+        return f"the clocks jumped back by {span}. The cluster follows unless they are corrected"
+    cause = ", or the cluster was down that long" if cluster.clock_jump_may_be_downtime else ""
+    return (
+        f"the clocks jumped forward by {span}{cause}. Correct them if they are wrong: after"
+        " clock_jump_grace_ms, retention and expiry delete data by the new time"
+    )
+
+
+def _occupant_problem(node: pb.NodeInfo) -> str:
+    """Describes the node that answers in place of a member. Returns "" if there is none."""
+    where = f"{node.peer_endpoint}, the address of node {node.node_id}"
+    if node.HasField("foreign_cluster_id"):
+        which = f" ({shown(node.foreign_cluster_id)})" if node.foreign_cluster_id else ""
+        return (
+            f"a node of another cluster{which} answers at {where}. Records sent there do not reach"
+            " this cluster: stop it, and start it with its own or an empty data directory"
+        )
+    if node.has_empty_successor:
+        return f"an empty node waits to rejoin at {where}. Its log says what it waits for"
+    return ""
+
+
+def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
+    """Returns the risks of a cluster that may be working as configured, one line each."""
+    warnings = [_clock_jump(cluster)] if cluster.clock_jump_may_be_downtime else []
+    dead = sum(node.state == pb.NODE_STATE_DEAD for node in cluster.nodes)
+    if dead and not cluster.HasField("controller"):
+        warnings.append(
+            "start the missing nodes. If they are lost for good, see"
+            " `quorumq cluster recover --all --dry-run`"
+        )
+    if count := cluster.fragile_topic_count:
+        names = list(cluster.fragile_topics)
+        if names and count > len(names):
+            names.append(f"and {count - len(names):,} more")
+        remedy = "Add a third node"
+        if len(cluster.nodes) > 2:
+            remedy = "Run `quorumq topic alter TOPIC --replication-factor 3`"
+        warnings.append(
+            f"{count:,} {'topic has' if count == 1 else 'topics have'} fewer than 3 replicas and"
+            f" cannot survive the failure of a node{': ' * bool(names)}{', '.join(names)}. {remedy}"
+        )
+    for node in cluster.nodes:
+        warnings += [
+            set_aside.describe(cluster, node, one) for one in node.set_aside if not node.disk_full
+        ]
+    peers = ",".join(f"{node.node_id}={node.peer_endpoint}" for node in cluster.nodes)
+    warnings += [
+        f"node {node.node_id} has no other node in `peers`. If it loses its disk while the others"
+        f" are down, it founds a second cluster. Set its peers to {peers} and restart it"
+        for node in cluster.nodes
+        if node.lists_no_peers
+    ]
+    return warnings
+
+
+def _node_row(node: pb.NodeInfo) -> list[str]:
+    room = "-"
+    if node.disk_total_bytes:
+        share = 100 * node.disk_free_bytes // node.disk_total_bytes
+        full = ", FULL" if node.disk_full else ""
+        room = f"{shown_bytes(node.disk_free_bytes)} ({share}%{full})"
+    return [
+        str(node.node_id),
+        enum_name(pb.NodeState.DESCRIPTOR, node.state),
+        node.zone or "-",
+        node.client_endpoint,
+        node.peer_endpoint,
+        node.version or "-",
+        f"{node.replica_count:,}",
+        f"{node.leader_count:,}",
+        room,
+        "-" if node.state == pb.NODE_STATE_DEAD else shown_duration(node.clock_skew_ms),
+    ]
+
+
+def _worker_count(node: pb.NodeInfo) -> str:
+    total, down = len(node.workers) or 1, sum(map(_is_down, node.workers))
+    retiring = sum(worker.is_retiring for worker in node.workers)
+    count = f"{total - down} of {total}" if down else str(total)
+    return f"{count} ({retiring} retiring)" if retiring else count
+
+
+def _worker_rows(node: pb.NodeInfo) -> list[list[str]]:
+    only = pb.WorkerInfo(
+        member_id=node.node_id,
+        state=node.state,
+        replica_count=node.replica_count,
+        leader_count=node.leader_count,
+    )
+    return [
+        [
+            str(node.node_id),
+            str(worker.worker),
+            str(worker.member_id),
+            enum_name(pb.NodeState.DESCRIPTOR, worker.state) + ", retiring" * worker.is_retiring,
+            f"{worker.replica_count:,}",
+            f"{worker.leader_count:,}",
+        ]
+        for worker in node.workers or [only]
+    ]
+
+
+# --- changing -------------------------------------------------------------------------------------
+
+
+@command.command("add-node")
+@_node_id
+@click.argument("peer_endpoint", callback=_parse_endpoint)
+@wait_option
+@click.pass_context
+def add_node(ctx: click.Context, node_id: int, peer_endpoint: str, wait: bool) -> None:
+    """Add a running node to the cluster. Other nodes connect to it at PEER_ENDPOINT."""
+    operate(ctx, lambda client: client.admin.add_node(node_id, peer_endpoint), wait=wait)
+
+
+@command.command("drain")
+@_node_id
+@click.option(
+    "--cancel",
+    is_flag=True,
+    help="Cancel a drain or pending removal and return the node to service.",
+)
+@wait_option
+@click.pass_context
+def drain(ctx: click.Context, node_id: int, cancel: bool, wait: bool) -> None:
+    """Move all replicas and leaders off a node."""
+    if cancel:
+        operation = run(ctx, lambda client: client.admin.drain_node(node_id, cancel=True))
+        show_operation(ctx, operation)
+        return
+    operate(ctx, lambda client: client.admin.drain_node(node_id), wait=wait)
+
+
+@command.command("remove-node")
+@_node_id
+@click.option(
+    "--force",
+    is_flag=True,
+    help="If the removal is unsafe, show what would be lost and ask for confirmation.",
+)
+@yes_option
+@wait_option
+@click.pass_context
+def remove_node(ctx: click.Context, node_id: int, force: bool, yes: bool, wait: bool) -> None:
+    """Remove a drained or dead node from the cluster.
+
+    A node is dead after dead_after_ms without contact (30 s by default). The removal is rejected if
+    a partition would lose its majority. A removed node cannot rejoin, and data stored only on that
+    node is permanently lost.
+    """
+
+    async def remove(client: Client) -> pb.Operation | str:
+        """The operation, or why it is refused."""
+        try:
+            return await client.admin.remove_node(node_id)
+        except QuorumqError as error:
+            if not force or error.reason != "OPERATION_CONFLICT":
+                raise
+            return error.message
+
+    begun = run(ctx, remove, changes=True)
+    if isinstance(begun, str):
+        print(begun, file=sys.stderr)
+        confirm(yes, "forcing a removal", f"Remove node {node_id} all the same?")
+
+    async def start(client: Client) -> pb.Operation:
+        if isinstance(begun, pb.Operation):
+            return begun
+        return await client.admin.remove_node(node_id, force=True)
+
+    operate(ctx, start, wait=wait)
+
+
+@command.command("move-replica")
+@click.argument("topic", shell_complete=complete_topic)
+@click.argument("partition", type=click.IntRange(0))
+@options(
+    click.option("--from", "from_node", type=int, required=True, help="Source node id."),
+    click.option("--to", "to_node", type=int, required=True, help="Destination node id."),
+)
+@wait_option
+@click.pass_context
+def move_replica(
+    ctx: click.Context, topic: str, partition: int, from_node: int, to_node: int, wait: bool
+) -> None:
+    """Move a replica of PARTITION of TOPIC to another node."""
+
+    def start(client: Client) -> Awaitable[pb.Operation]:
+        return client.admin.move_replica(
+            topic, partition, from_node_id=from_node, to_node_id=to_node
+        )
+
+    operate(ctx, start, wait=wait)
+
+
+@command.command("recover")
+@click.argument("topic", shell_complete=complete_topic, required=False)
+@click.argument("partition", type=click.IntRange(0), required=False)
+@click.option(
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Recover the controller, remove the lost nodes and recover every topic.",
+)
+@click.option("--dry-run", is_flag=True, help="With --all, only show what would be done.")
+@click.option(
+    "--controller",
+    is_flag=True,
+    help="Recover the controller. Do this before recovering partitions.",
+)
+@click.option(
+    "--lost",
+    "lost_nodes",
+    type=int,
+    multiple=True,
+    help="With --all or --controller, the id of a permanently lost node. Can be repeated.",
+)
+@yes_option
+@click.pass_context
+def recover(
+    ctx: click.Context,
+    topic: str | None,
+    partition: int | None,
+    everything: bool,
+    dry_run: bool,
+    controller: bool,
+    lost_nodes: tuple[int, ...],
+    yes: bool,
+) -> None:
+    """Recover from the permanent loss of a majority.
+
+    With --all, show a preview and then recover the whole cluster. Otherwise recover the controller,
+    one PARTITION, or all leaderless partitions of TOPIC; remove the lost nodes with remove-node
+    --force before recovering a topic.
+
+    --all also applies when the disks of a majority were damaged, as by a power failure. Each group
+    then continues with the best copy that its nodes have salvaged.
+
+    Records stored only on the lost nodes are discarded, even if they were acknowledged. Restart
+    those nodes instead if possible. After a recovery, never start them with their old data.
+    """
+    if everything + controller + (topic is not None) != 1:
+        raise click.UsageError("give --all, TOPIC, or --controller")
+    if everything:
+        _recover_all(ctx, lost_nodes, dry_run=dry_run, yes=yes)
+        return
+    if dry_run:
+        raise click.UsageError("--dry-run needs --all")
+    if topic is None:
+        doing = "recovering the controller"
+        question = "Give up what only lost nodes knew of topics, members and settings?"
+    else:
+        doing = "recovering partitions"
+        question = f"Give up what only lost nodes had of {topic}, acknowledged or not?"
+    confirm(yes, doing, question)
+
+    async def work(client: Client) -> list[dict[str, Any]]:
+        partitions = [partition or 0]
+        if topic is not None and partition is None:
+            (told,) = (await client.admin.metadata(topic)).topics
+            if told.HasField("error"):
+                raise from_message(told.error)
+            partitions = [row.partition for row in told.partitions if not row.HasField("leader")]
+        rows = []
+        for number in partitions:
+            leader = await client.admin.recover_partition(
+                topic or "", number, lost_node_ids=lost_nodes
+            )
+            rows.append({"partition": number, "leader": leader.node_id})
+        return rows
+
+    rows = run(ctx, work, changes=True)
+    if not rows:
+        failures.warn(f"nothing to recover: all partitions of {topic} have a leader")
+    output = Output(settings_of(ctx).output)
+    if topic is None:
+        output.items([{"leader": row["leader"]} for row in rows], (("leader", "leader"),))
+    else:
+        output.items(rows, (("partition", "partition"), ("leader", "leader")))
+
+
+def _recover_all(
+    ctx: click.Context, lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool
+) -> None:
+    target, output = target_of(ctx), Output(settings_of(ctx).output)
+
+    async def preview(client: Client) -> recovery.RecoveryPlan:
+        cluster = await _seen(client, target)
+        lost = lost_nodes or (recovery.silent_nodes(cluster) if dry_run else ())
+        plan = await recovery.plan_recovery(client, cluster, lost)
+        # A node that is only cut off from its peers could continue as a second cluster.
+        nodes = [node for node in cluster.nodes if node.node_id in plan.lost]
+        views = await asyncio.gather(*(_seen_through(target, n.client_endpoint) for n in nodes))
+        for view in views:
+            is_member = view is not None and view.cluster_id == cluster.cluster_id
+            if view is not None and is_member and view.answering_node_id in plan.lost:
+                raise failures.CommandFailed(
+                    "OPERATION_CONFLICT",
+                    f"node {view.answering_node_id} still answers clients: repair the network"
+                    " between the nodes, or stop it for good",
+                )
+        return plan
+
+    plan = run(ctx, preview)
+    if dry_run or plan.is_empty:
+        recovery.show_plan(output, plan, is_done=False)
+        return
+    if not yes:
+        with contextlib.redirect_stdout(sys.stderr):
+            recovery.show_plan(Output("table"), plan, is_done=False)
+        confirm(yes, "recovering the cluster", "Give up what the surviving copies lack?")
+        # A node may have come back while the question was open.
+        if run(ctx, preview).lost != plan.lost:
+            raise failures.CommandFailed("OPERATION_CONFLICT", "the nodes have changed: try again")
+    run(ctx, lambda client: recovery.carry_out(client, plan), changes=True)
+    recovery.show_plan(output, plan, is_done=True)
+    recovery.check_outcome(plan)
+
+
+command.add_command(set_aside.delete_command)
+
+
+@command.command("transfer-leader")
+@click.argument("topic", shell_complete=complete_topic, required=False)
+@click.argument("partition", type=click.IntRange(0), required=False)
+@click.option("--controller", is_flag=True, help="Transfer leadership of the controller.")
+@click.option(
+    "--to",
+    "to_node",
+    type=int,
+    help="Node id of the new leader. Default: the most up-to-date replica.",
+)
+@click.pass_context
+def transfer_leader(
+    ctx: click.Context,
+    topic: str | None,
+    partition: int | None,
+    controller: bool,
+    to_node: int | None,
+) -> None:
+    """Transfer leadership of a partition or the controller."""
+    if controller == (topic is not None) or (topic is None) != (partition is None):
+        raise click.UsageError("give TOPIC and PARTITION, or --controller")
+
+    async def work(client: Client) -> errors_pb2.Leader:
+        return await client.admin.transfer_leader(topic or "", partition or 0, to_node_id=to_node)
+
+    Output(settings_of(ctx).output).one(as_dict(run(ctx, work, changes=True)))

@@ -1,0 +1,411 @@
+"""`quorumq dev` runs a development cluster on fixed loopback ports."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import itertools
+import os
+import shlex
+import signal
+import socket
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import uvloop
+
+from cluster.tasks import TaskGroup
+from node.base import config, startup
+from node.cli.framework import failures
+from node.cli.framework.session import parse_pairs
+from node.cli.framework.standard_streams import OutputClosed
+from node.cli.nodes import dev_directory
+from node.cli.nodes.dev_directory import (
+    DEFAULT_PORT,
+    NODES_MAX,
+    OPTIONAL_PORT_OFFSETS,
+    PORT_MAX,
+    STANDARD_PORTS,
+    DevLayout,
+)
+from node.local_cluster import STOP_TIMEOUT_S
+from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_free
+
+_READY_TIMEOUT_S = 120.0
+_POLL_INTERVAL_S = 0.2
+_CLIENT_VARIABLES = {"QUORUMQ_CA_FILE": "tls_ca_file", "QUORUMQ_TOKEN_FILE": "auth_root_token_file"}
+_NODE_ENVIRONMENT = {
+    "QUORUMQ_CONFIG": "",
+    # Otherwise a node.py or cluster.py in the working directory would shadow the server's packages.
+    "PYTHONSAFEPATH": "1",
+}
+
+
+@click.command("dev")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, NODES_MAX),
+    help="Number of nodes. Default: 1, or the number saved in --data-dir.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Directory for data and logs. Default: a temporary directory, deleted on exit.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1024, PORT_MAX),
+    help="First client port. SQS ports are 60 higher, console ports 80, peer ports 100 and metrics"
+    f" ports 200. Default: {DEFAULT_PORT}, or the port saved in --data-dir.",
+)
+@click.option(
+    "--secure",
+    is_flag=True,
+    help="Require TLS and authentication, with a new CA and root token. Saved in --data-dir.",
+)
+@click.option(
+    "--kafka",
+    is_flag=True,
+    help=f"Serve Kafka clients, from port {STANDARD_PORTS['kafka_listen']} on, or from 40 above"
+    " another --port. Saved in --data-dir.",
+)
+@click.option(
+    "--amqp",
+    is_flag=True,
+    help=f"Serve AMQP 0-9-1 clients, from port {STANDARD_PORTS['amqp_listen']} on, or from 20 above"
+    " another --port. Saved in --data-dir.",
+)
+@click.option(
+    "--redis",
+    is_flag=True,
+    help=f"Serve Redis Streams clients, from port {STANDARD_PORTS['redis_listen']} on, or from 120"
+    " above another --port. Saved in --data-dir.",
+)
+@click.option(
+    "--activemq",
+    is_flag=True,
+    help=f"Serve JMS clients on port {STANDARD_PORTS['openwire_listen']}, STOMP on"
+    f" {STANDARD_PORTS['stomp_listen']} and STOMP over WebSocket on"
+    f" {STANDARD_PORTS['stomp_websocket_listen']}, and 10 higher on each further node; or from 180,"
+    " 140 and 160 above another --port. Saved in --data-dir.",
+)
+@click.option(
+    "--set",
+    "settings",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Override a setting on all nodes. Can be repeated.",
+)
+def command(
+    nodes: int | None,
+    data_dir: Path | None,
+    port: int | None,
+    secure: bool,
+    kafka: bool,
+    amqp: bool,
+    redis: bool,
+    activemq: bool,
+    settings: tuple[str, ...],
+) -> None:
+    """Run a development cluster on 127.0.0.1 until interrupted.
+
+    On the default ports, other commands and quorumq.connect() need no address.
+
+    To test failover, kill a node by its process id. The other nodes keep running, and sending
+    SIGUSR1 to this command restarts the node.
+    """
+    overrides = dict(parse_pairs(settings, option="--set"))
+    try:
+        with dev_directory.locked_directory(data_dir) as directory:
+            layout = dev_directory.resolve_layout(
+                directory,
+                nodes,
+                port,
+                secure=secure,
+                kafka=kafka,
+                amqp=amqp,
+                redis=redis,
+                activemq=activemq,
+            )
+            if not layout.kafka:
+                overrides.setdefault("kafka_listen", "")
+            if not layout.amqp:
+                overrides.setdefault("amqp_listen", "")
+            if not layout.redis:
+                overrides.setdefault("redis_listen", "")
+            if not layout.activemq:
+                for name in config.ACTIVEMQ_LISTENERS:
+                    overrides.setdefault(f"{name}_listen", "")
+            members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
+            with _reserved_ports(layout, members):
+                dev_directory.save_layout(directory, layout)
+                if layout.secure:
+                    dev_directory.prepare_certificates(directory, layout)
+                uvloop.run(DevSupervisor(members, is_temporary=data_dir is None).run())
+    except OSError as error:
+        raise _cluster_failure(f"cannot run the cluster: {error}", []) from error
+
+
+def _define_node(
+    directory: Path, layout: DevLayout, node_id: int, overrides: dict[str, str]
+) -> LocalNode:
+    addresses = {name: f"127.0.0.1:{port}" for name, port in layout.ports(node_id).items()}
+    peers = (f"{i}=127.0.0.1:{layout.ports(i)['peer_listen']}" for i in layout.node_ids)
+    managed = {
+        **addresses,
+        "advertise": addresses["listen"],
+        "peer_advertise": addresses["peer_listen"],
+        "peers": ",".join(peers),
+        "node_id": node_id,
+        "data_dir": directory / f"node-{node_id}",
+    }
+    for name in overrides:
+        if name in managed:
+            raise click.UsageError(f"--set cannot change {name}; use `quorumq serve` for that")
+        if all(setting.name != name for setting in config.SETTINGS):
+            raise click.UsageError(f"there is no setting {name!r}")
+    for name in OPTIONAL_PORT_OFFSETS:
+        if overrides.get(name) and layout.nodes > 1:
+            raise click.UsageError(f"--set {name}=ADDRESS needs a single node; use --port instead")
+    secured = dev_directory.tls_directory(directory).node_settings(node_id) if layout.secure else {}
+    settings = {**secured, **overrides, **managed}
+    try:
+        config.load(settings)
+    except config.ConfigError as error:
+        raise failures.CommandFailed("CONFIG", str(error), exit_code=failures.USAGE) from None
+    return LocalNode(
+        node_id=node_id, base_dir=directory, settings=settings, environment=_NODE_ENVIRONMENT
+    )
+
+
+@contextlib.contextmanager
+def _reserved_ports(layout: DevLayout, nodes: list[LocalNode]) -> Iterator[None]:
+    """Checks that the ports are free, and keeps other `quorumq dev` processes from using them.
+
+    Otherwise a second cluster could start on the ports of a killed node, and clients would reach
+    either cluster. The locks are abstract sockets, which have the same scope as the ports.
+    Each optional listener that the settings do not mention is given a port.
+    """
+    with contextlib.ExitStack() as locks:
+        for node_id in layout.node_ids:
+            for port in layout.ports(node_id).values():
+                if owner := _reserve(port, locks):
+                    raise _port_in_use(port, owner)
+        for setting, node in itertools.product(OPTIONAL_PORT_OFFSETS, nodes):
+            if setting not in node.settings:
+                port = layout.optional_port(setting, node.node_id)
+                while _reserve(port, locks):
+                    (port,) = free_ports(1)
+                node.settings[setting] = f"127.0.0.1:{port}"
+        yield
+
+
+def _reserve(port: int, locks: contextlib.ExitStack) -> str:
+    """Returns who uses the port, or an empty string if it is now reserved."""
+    with contextlib.ExitStack() as attempt:
+        lock = attempt.enter_context(socket.socket(socket.AF_UNIX))
+        try:
+            lock.bind(f"\0quorumq-dev-{port}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return "another `quorumq dev`"
+        if not is_free(port):
+            return "another process"
+        locks.push(attempt.pop_all())
+    return ""
+
+
+def _port_in_use(port: int, owner: str) -> failures.CommandFailed:
+    return failures.CommandFailed(
+        startup.PortInUse.reason,
+        f"127.0.0.1:{port} is in use by {owner}; stop it, or start a new cluster with --port",
+        exit_code=startup.PortInUse.exit_code,
+    )
+
+
+class DevSupervisor:
+    """Starts the nodes, reports their exits, and stops them on a signal.
+
+    If this process is killed, the kernel kills the nodes (see node/server/workers/parent.py).
+    """
+
+    def __init__(self, nodes: list[LocalNode], *, is_temporary: bool) -> None:
+        self._nodes = nodes
+        self._is_temporary = is_temporary
+        self._exited: list[LocalNode] = []
+        self._stopping = asyncio.Event()
+
+    async def run(self) -> None:
+        """Raises CommandFailed if a node fails to start or all nodes exit."""
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGINT, self._request_stop)
+        loop.add_signal_handler(signal.SIGTERM, self._request_stop)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores it on purpose.
+            loop.add_signal_handler(signal.SIGHUP, self._request_stop)
+        loop.add_signal_handler(signal.SIGUSR1, self._restart_exited)
+        try:
+            for node in self._nodes:
+                node.start()
+            async with TaskGroup("dev") as tasks:
+                tasks.start(self._monitor(), name="monitor")
+                await self._stopping.wait()
+                tasks.cancel()
+            _report("Stopping.")
+            for node in self._nodes:
+                node.terminate()
+            with contextlib.suppress(TimeoutError):
+                for node in self._nodes:
+                    await node.wait_ended(timeout_s=STOP_TIMEOUT_S)
+        finally:
+            self._kill_all()
+
+    def _request_stop(self) -> None:
+        if self._stopping.is_set():
+            self._kill_all()
+        self._stopping.set()
+
+    def _kill_all(self) -> None:
+        for node in self._nodes:
+            node.kill()
+
+    def _restart_exited(self) -> None:
+        for node in self._nodes:
+            if not node.is_running and not self._stopping.is_set():
+                node.start()
+                _report(f"Node {node.node_id} restarted with pid {node.pid}.")
+        self._exited.clear()
+
+    async def _monitor(self) -> None:
+        await self._wait_ready()
+        _report(self._banner())
+        while any(node.is_running for node in self._nodes):
+            for node in self._nodes:
+                if not node.is_running and node not in self._exited:
+                    self._exited.append(node)
+                    _report(
+                        f"Node {node.node_id} exited; see {node.log_path}."
+                        f" To restart it: kill -USR1 {os.getpid()}"
+                    )
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        raise _cluster_failure("all nodes have exited", self._nodes)
+
+    async def _wait_ready(self) -> None:
+        try:
+            # Waiting concurrently detects a failed node while the others still wait for a quorum.
+            async with asyncio.timeout(_READY_TIMEOUT_S), TaskGroup("startup") as tasks:
+                await asyncio.wait(
+                    [tasks.start(node.wait_ready(), name=str(node.node_id)) for node in self._nodes]
+                )
+        except NodeEnded as error:
+            exited = [node for node in self._nodes if not node.is_running]
+            raise _cluster_failure(str(error), exited) from error
+        except TimeoutError as error:
+            message = f"the cluster was not ready after {_READY_TIMEOUT_S:.0f} s"
+            raise _cluster_failure(message, self._nodes) from error
+
+    def _banner(self) -> str:
+        first = self._nodes[0]
+        lifetime = " (deleted on exit; use --data-dir to keep data)" if self._is_temporary else ""
+        scheme = "https" if first.settings.get("tls_cert_file") else "http"
+        lines = [
+            f"quorumq is ready. Data and logs: {first.data_dir.parent}{lifetime}\n",
+            *(
+                f"  node {node.node_id}  clients {node.client_endpoint}  metrics"
+                f" {scheme}://{node.metrics_endpoint}/metrics  pid {node.pid}"
+                for node in self._nodes
+            ),
+            *self._console_lines(),
+            *self._sqs_lines(),
+            *self._kafka_lines(),
+            *self._url_lines("AMQP", [node.amqp_url for node in self._nodes]),
+            *self._url_lines("Redis", [node.redis_url for node in self._nodes]),
+            *self._url_lines("JMS", [failover_url(self._nodes)]),
+            *self._url_lines(
+                "STOMP",
+                [f"{node.stomp_url}  {node.stomp_websocket_url}".strip() for node in self._nodes],
+            ),
+            "\nIn another terminal:\n",
+        ]
+        if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):
+            servers = ",".join(node.client_endpoint for node in self._nodes)
+            lines.append(f"  export QUORUMQ_SERVERS={servers}")
+        for variable, setting in _CLIENT_VARIABLES.items():
+            if path := first.settings.get(setting):
+                lines.append(f"  export {variable}={shlex.quote(str(path))}")
+        lines += [
+            "  quorumq topic create hello",
+            "  echo world | quorumq produce hello",
+            "  quorumq read hello",
+            "\nPress Ctrl-C to stop.",
+        ]
+        return "\n".join(lines)
+
+    def _console_lines(self) -> Iterator[str]:
+        first, *others = self._nodes
+        if first.http_url:
+            yield f"\nConsole: {first.http_url}/"
+            yield from (f"         {node.http_url}/" for node in others)
+            if token_file := first.settings.get("auth_root_token_file"):
+                yield f"Log in with the token in {token_file}"
+
+    def _sqs_lines(self) -> Iterator[str]:
+        first, *others = self._nodes
+        if not first.sqs_url:
+            return
+        yield f"\nAmazon SQS API: {first.sqs_url}"
+        yield from (f"                {node.sqs_url}" for node in others)
+        yield "For AWS SDKs and the AWS CLI:\n"
+        region = first.settings.get("sqs_region", config.default_of("sqs_region"))
+        yield f"  AWS_ENDPOINT_URL_SQS={first.sqs_url}"
+        yield f"  AWS_REGION={region} AWS_DEFAULT_REGION={region}"
+        if ca_file := first.settings.get("tls_ca_file"):
+            yield f"  AWS_CA_BUNDLE={shlex.quote(str(ca_file))}"
+        if first.settings.get("auth_mode") == "required":
+            yield "\nCreate their credentials with: quorumq token create USER --access-key"
+        else:
+            yield "  AWS_ACCESS_KEY_ID=dummy AWS_SECRET_ACCESS_KEY=dummy"
+
+    def _kafka_lines(self) -> Iterator[str]:
+        first = self._nodes[0]
+        if not first.kafka_endpoint:
+            return
+        yield "\nFor Kafka clients:\n"
+        yield f"  bootstrap.servers={','.join(node.kafka_endpoint for node in self._nodes)}"
+        ca_file = first.settings.get("tls_ca_file")
+        if first.settings.get("auth_mode") == "required":
+            yield f"  security.protocol={'SASL_SSL' if ca_file else 'SASL_PLAINTEXT'}"
+            yield "  sasl.mechanism=PLAIN"
+        elif ca_file:
+            yield "  security.protocol=SSL"
+        if ca_file:
+            yield f"  ssl.ca.location={ca_file}"
+        if token_file := first.settings.get("auth_root_token_file"):
+            yield f"\nLog in as a user, or as :token with the password in {token_file}"
+
+    def _url_lines(self, protocol: str, urls: list[str]) -> Iterator[str]:
+        first = self._nodes[0]
+        if not urls[0]:
+            return
+        yield f"\nFor {protocol} clients:\n"
+        yield from (f"  {url}" for url in urls if url)
+        if ca_file := first.settings.get("tls_ca_file"):
+            yield f"\nTrust the CA in {ca_file}"
+        if token_file := first.settings.get("auth_root_token_file"):
+            yield f"Log in as a user, or as :token with the password in {token_file}"
+
+
+def _report(text: str) -> None:
+    # A script may read the banner and close the pipe, which must not stop the cluster.
+    with contextlib.suppress(OutputClosed):
+        print(text, flush=True)
+
+
+def _cluster_failure(message: str, nodes: list[LocalNode]) -> failures.CommandFailed:
+    """Prints the last log lines of `nodes`, which may be deleted next, and returns the error."""
+    for node in nodes:
+        print(node.last_words(), file=sys.stderr)
+    return failures.CommandFailed("CLUSTER", message, exit_code=failures.OTHER)

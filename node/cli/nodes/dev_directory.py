@@ -1,0 +1,161 @@
+"""The data directory of `quorumq dev`, which records the node count and ports of its cluster."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from node.base.config import ACTIVEMQ_LISTENERS
+from node.base.tls.certificates import TlsFileError
+from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
+from node.cli.framework import failures
+
+DEFAULT_PORT = 9400
+NODES_MAX = 15
+_PORT_OFFSETS = {"listen": 0, "peer_listen": 100, "metrics_listen": 200}
+# A cluster also starts if the port of an optional listener is taken.
+OPTIONAL_PORT_OFFSETS = {
+    "http_listen": 80,
+    "sqs_listen": 60,
+    "kafka_listen": 40,
+    "amqp_listen": 20,
+    "redis_listen": 120,
+    "stomp_listen": 140,
+    "stomp_websocket_listen": 160,
+    "openwire_listen": 180,
+}
+STANDARD_PORTS = {
+    "kafka_listen": 9092,
+    "amqp_listen": 5672,
+    "redis_listen": 6379,
+    "stomp_listen": 61613,
+    "stomp_websocket_listen": 61614,
+    "openwire_listen": 61616,
+}
+# ActiveMQ's standard ports are adjacent, so those of the next node cannot be one higher.
+_STANDARD_PORT_STEPS = {f"{name}_listen": 10 for name in ACTIVEMQ_LISTENERS}
+PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
+_LAYOUT_FILE = "dev.json"
+
+
+@dataclass(frozen=True, slots=True)
+class DevLayout:
+    """The node count and first client port, from which all addresses are derived."""
+
+    nodes: int
+    port: int
+    secure: bool = False
+    kafka: bool = False
+    amqp: bool = False
+    redis: bool = False
+    activemq: bool = False
+
+    @property
+    def node_ids(self) -> range:
+        return range(1, self.nodes + 1)
+
+    def ports(self, node_id: int) -> dict[str, int]:
+        """Returns the ports of a node by setting name."""
+        return {name: self.port + offset + node_id - 1 for name, offset in _PORT_OFFSETS.items()}
+
+    def optional_port(self, setting: str, node_id: int) -> int:
+        """Returns the preferred port of an optional listener. Nothing stored depends on it."""
+        if setting in STANDARD_PORTS and self.port == DEFAULT_PORT:
+            return STANDARD_PORTS[setting] + (node_id - 1) * _STANDARD_PORT_STEPS.get(setting, 1)
+        return self.port + OPTIONAL_PORT_OFFSETS[setting] + node_id - 1
+
+
+@contextmanager
+def locked_directory(path: Path | None) -> Iterator[Path]:
+    """Creates and locks `path`, or a temporary directory that is deleted on exit."""
+    with ExitStack() as stack:
+        if path is None:
+            path = Path(stack.enter_context(TemporaryDirectory(prefix="quorumq-dev-")))
+        path = path.expanduser().absolute()
+        path.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(path, os.O_RDONLY)
+        stack.callback(os.close, descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise _rejected(f"{path} is in use by another `quorumq dev`") from None
+        yield path
+
+
+def resolve_layout(
+    directory: Path,
+    nodes: int | None,
+    port: int | None,
+    *,
+    secure: bool,
+    kafka: bool,
+    amqp: bool,
+    redis: bool = False,
+    activemq: bool = False,
+) -> DevLayout:
+    """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
+
+    Membership and peer addresses are replicated state, so a restart cannot change them. A cluster
+    that was secured once stays so, because a forgotten option must not expose it.
+    """
+    path = directory / _LAYOUT_FILE
+    if not path.exists():
+        if (directory / "node-1").exists():
+            raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
+        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka, amqp, redis, activemq)
+    try:
+        fields = json.loads(path.read_bytes())
+        saved = DevLayout(
+            int(fields["nodes"]),
+            int(fields["port"]),
+            secure or bool(fields.get("secure")),
+            kafka or bool(fields.get("kafka")),
+            amqp or bool(fields.get("amqp")),
+            redis or bool(fields.get("redis")),
+            activemq or bool(fields.get("activemq")),
+        )
+    except (ValueError, KeyError, TypeError):
+        raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None
+    for option, given, stored in (("--nodes", nodes, saved.nodes), ("--port", port, saved.port)):
+        if given not in (None, stored):
+            raise _rejected(
+                f"the cluster in {directory} was created with {option} {stored}, not {given};"
+                f" omit {option}, or use another --data-dir"
+            )
+    return saved
+
+
+def save_layout(directory: Path, layout: DevLayout) -> None:
+    """Writes the layout atomically."""
+    temporary = directory / f"{_LAYOUT_FILE}.tmp"
+    with temporary.open("w") as file:
+        print(json.dumps(asdict(layout)), file=file, flush=True)
+        os.fsync(file)
+    temporary.replace(directory / _LAYOUT_FILE)
+
+
+def tls_directory(directory: Path) -> TlsDirectory:
+    return TlsDirectory(directory / "tls")
+
+
+def prepare_certificates(directory: Path, layout: DevLayout) -> None:
+    """Creates the CA and the root token once, and new node certificates at every start."""
+    tls = tls_directory(directory)
+    try:
+        if not tls.ca_file.exists():
+            tls.initialize({})
+        for node_id in layout.node_ids:
+            issue = tls.renew_node if node_id in tls.node_ids() else tls.issue_node
+            issue(node_id, LOOPBACK_HOSTS)
+    except (TlsFileError, ValueError) as error:
+        raise _rejected(str(error)) from None
+
+
+def _rejected(message: str) -> failures.CommandFailed:
+    return failures.CommandFailed("CONFIG", message, exit_code=failures.USAGE)

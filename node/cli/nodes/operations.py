@@ -1,0 +1,87 @@
+"""Operations of the cluster, begun and watched by commands."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import click
+
+from node.cli.framework import failures
+from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_name, shown_time
+from node.cli.framework.session import run, settings_of
+from quorumq import Client
+from quorumq.errors import ConnectionLost, RequestTimeout, Unavailable
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import errors_pb2
+
+_SILENCE_MS_MAX = 10_000  # then a command that waits says why it has no news
+
+wait_option = click.option(
+    "--wait/--no-wait",
+    default=True,
+    show_default=True,
+    help="Wait for the operation to finish. Ctrl-C stops waiting but does not cancel it.",
+)
+
+
+def operate(
+    ctx: click.Context, start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool
+) -> None:
+    """Begin an operation and watch it to its end; --timeout is for each request, not for all of it.
+    Raises CommandFailed when it did not end well."""
+
+    async def work(client: Client) -> pb.Operation:
+        last = await start(client)
+        if not wait:
+            return last
+        print(f"operation {last.operation_id}", file=sys.stderr)
+        said = ""
+        async for operation in _news(client, last.operation_id):
+            last, told = operation, _told(operation)
+            if told != said:
+                print(shown_name(told), file=sys.stderr)
+            said = told
+        return last
+
+    operation = run(ctx, work, changes=True)
+    show_operation(ctx, operation)
+    if operation.state == pb.OPERATION_STATE_FAILED:
+        reason = errors_pb2.Reason.Name(operation.error.reason).removeprefix("REASON_")
+        raise failures.CommandFailed(reason, operation.error.message)
+    if operation.state == pb.OPERATION_STATE_CANCELLED:
+        raise failures.CommandFailed("CANCELLED", "another request ended the operation")
+
+
+async def _news(client: Client, operation_id: str) -> AsyncIterator[pb.Operation]:
+    """An outage ends neither the operation nor the waiting."""
+    client.admin.timeout_ms = min(client.admin.timeout_ms, _SILENCE_MS_MAX)
+    while True:
+        try:
+            async for operation in client.admin.watch_operation(operation_id):
+                yield operation
+            return
+        except (Unavailable, ConnectionLost, RequestTimeout) as error:
+            failures.warn(
+                f"no news of the operation, it goes on when the cluster can: {error.message}"
+            )
+
+
+def show_operation(ctx: click.Context, operation: pb.Operation) -> None:
+    output = Output(settings_of(ctx).output)
+    shown_operation = as_dict(operation)
+    if output.form == "table":
+        for name in ("dry_run", "discard"):
+            if not shown_operation[name]:
+                del shown_operation[name]
+        for name in ("started_at_ms", "ended_at_ms"):
+            if name in shown_operation:
+                shown_operation[name.removesuffix("_at_ms")] = shown_time(shown_operation.pop(name))
+    output.one(shown_operation)
+
+
+def _told(operation: pb.Operation) -> str:
+    state = enum_name(pb.OperationState.DESCRIPTOR, operation.state).lower()
+    steps = f" {shown(operation.steps_done)}/{shown(operation.steps_total)}"
+    progress = f": {operation.progress}" if operation.progress else ""
+    return f"{state}{steps if operation.steps_total else ''}{progress}"

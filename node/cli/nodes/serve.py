@@ -1,0 +1,94 @@
+"""`quorumq serve`: run a node until a signal ends it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+import click
+import uvloop
+
+from node.base import config, startup
+from node.cli.framework import failures, signals
+from node.server.observability import logs
+from node.server.workers.parent import die_with_parent
+
+_METAVARS = {
+    "ms": "DURATION",
+    "bytes": "SIZE",
+    "listen": "HOST:PORT",
+    "advertise": "HOST:PORT",
+    "max": "INTEGER",
+    "workers": "N|auto",
+}
+
+
+def _metavar(name: str) -> str:
+    words = name.split("_")
+    return next((_METAVARS[word] for word in words if word in _METAVARS), words[-1].upper())
+
+
+def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
+    """One option for each row of the configuration table."""
+    for setting in reversed(config.SETTINGS):
+        command = click.option(
+            config.flag_of(setting.name),
+            setting.name,
+            metavar=_metavar(setting.name),
+            help=f"{setting.metadata['meaning']} [{config.shown_default(setting)}]".replace(
+                "`", ""
+            ),
+        )(command)
+    return command
+
+
+@click.command("serve")
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    envvar="QUORUMQ_CONFIG",
+    show_envvar=True,
+    help="TOML configuration file. Flags and QUORUMQ_* variables take precedence.",
+)
+@_with_settings
+def command(config_file: Path | None, **flags: str | None) -> int:
+    """Run a node until SIGTERM or SIGINT.
+
+    On the first signal, the node transfers leadership, finishes its requests and exits. A second
+    signal stops it immediately.
+
+    Exit codes: 0 stopped by a signal, 2 invalid configuration, 10 port in use, 11 data directory of
+    another or removed node or of another cluster, 12 unsupported data format, 13 disk full, 14 data
+    directory in use, 15 data directory unusable, 16 storage failure while running, 17 version
+    incompatible with the cluster, 18 listen address unavailable, 1 other failure.
+    """
+    try:
+        settings = config.load(flags, os.environ, config_file)
+    except config.ConfigError as error:
+        raise failures.CommandFailed("CONFIG", str(error), exit_code=startup.EXIT_CONFIG) from None
+    # Nothing is open until `run` has installed the handlers that stop the node gracefully.
+    signals.succeed_on_signal()
+    die_with_parent()
+    logs.configure(
+        node_id=settings.node_id, log_format=settings.log_format, log_level=settings.log_level
+    )
+    try:
+        return uvloop.run(_main(settings))
+    except startup.StartupError as error:
+        raise failures.CommandFailed(error.reason, str(error), exit_code=error.exit_code) from error
+
+
+def _main(settings: config.NodeConfig) -> Coroutine[Any, Any, int]:
+    """The imports are slow, so they come after the checks, and a supervisor skips the broker's."""
+    from node.server.workers.directories import has_workers
+
+    if settings.workers > 1 or has_workers(settings.data_dir):
+        from node.server.workers.supervisor import supervise
+
+        return supervise(settings)
+    from node.server.node import run
+
+    return run(settings)

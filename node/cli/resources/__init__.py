@@ -1,0 +1,1 @@
+"""Implements the commands for topics, subscriptions, queues, exchanges and schedules."""

@@ -1,0 +1,98 @@
+"""`quorumq binding`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_exchange, complete_queue
+from node.cli.framework import failures, typed_pairs
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import listed_namespace_option, namespace_option
+from node.cli.framework.output import Output, as_dict, header_dict
+from node.cli.framework.session import options, run, settings_of
+from quorumq.records import decoded_header
+
+_COLUMNS = (
+    ("namespace", "namespace"),
+    ("source", "source"),
+    ("to queue", "queue"),
+    ("to exchange", "exchange"),
+    ("routing key", "routing_key"),
+    ("arguments", "arguments"),
+)
+
+_destination = options(
+    click.option("--queue", shell_complete=complete_queue, help="The destination queue."),
+    click.option("--exchange", shell_complete=complete_exchange, help="The destination exchange."),
+)
+_binding_parameters = options(
+    click.argument("source", shell_complete=complete_exchange),
+    _destination,
+    click.option(
+        "--routing-key",
+        default="",
+        help="The key of a direct exchange, or the pattern of a topic exchange. Default: empty.",
+    ),
+    click.option(
+        "--argument",
+        "arguments",
+        multiple=True,
+        metavar="NAME=VALUE",
+        help=f"What a headers exchange compares, and x-match=all or any. {typed_pairs.HELP}",
+    ),
+    namespace_option,
+)
+
+
+@click.group("binding", cls=CommandGroup)
+def command() -> None:
+    """Create, list and delete the bindings from exchanges to queues and other exchanges."""
+
+
+@command.command("create")
+@_binding_parameters
+@click.pass_context
+def create(ctx: click.Context, /, source: str, **given: Any) -> None:
+    """Route matching messages of the exchange SOURCE. Succeeds if the binding already exists."""
+    wanted = _binding(given)
+    added = run(ctx, lambda client: client.routing.bind(source, **wanted), changes=True)
+    Output(settings_of(ctx).output).one({"added": added})
+
+
+@command.command("list")
+@click.argument("source", default="", shell_complete=complete_exchange)
+@_destination
+@listed_namespace_option
+@click.pass_context
+def list_bindings(ctx: click.Context, /, **given: Any) -> None:
+    """List all bindings, or those from the exchange SOURCE or to one destination."""
+    found = run(ctx, lambda client: client.routing.list_bindings(**given))
+    output = Output(settings_of(ctx).output)
+    rows = [as_dict(binding) for binding in found]
+    for row, binding in zip(rows, found, strict=True):
+        if output.form == "table":
+            row["arguments"] = typed_pairs.shown_pairs(binding.arguments)
+        else:
+            row["arguments"] = [header_dict(decoded_header(one)) for one in binding.arguments]
+    output.items(rows, _COLUMNS)
+
+
+@command.command("delete")
+@_binding_parameters
+@click.pass_context
+def delete(ctx: click.Context, /, source: str, **given: Any) -> None:
+    """Remove the binding that `create` added with the same arguments."""
+    wanted = _binding(given)
+    if not run(ctx, lambda client: client.routing.unbind(source, **wanted), changes=True):
+        raise failures.CommandFailed(
+            "BINDING_NOT_FOUND", "there is no such binding; see `quorumq binding list`"
+        )
+
+
+def _binding(given: dict[str, Any]) -> dict[str, Any]:
+    if (given["queue"] is None) == (given["exchange"] is None):
+        raise click.UsageError("give either --queue or --exchange")
+    arguments = typed_pairs.parse_typed_pairs(given["arguments"], option="--argument")
+    return given | {"arguments": arguments}

@@ -1,0 +1,131 @@
+"""`quorumq group`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_group, complete_topic
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.output import Output, as_dict, shown_name
+from node.cli.framework.session import run, settings_of
+from node.cli.messages.read import one_start_for_all, parse_start
+from node.cli.resources.subscriptions import SeekCommand, only_partitions, partition_dict
+from quorumq import Client, Start
+from quorumq.v1 import admin_pb2 as pb
+
+_LIST_COLUMNS = (
+    ("group", "name"),
+    ("state", "state"),
+    ("members", "member_count"),
+    ("lag", "lag_records"),
+    ("topics", "topics"),
+)
+_MEMBER_COLUMNS = (
+    ("member", "member_id"),
+    ("client", "client_id"),
+    ("instance", "instance_id"),
+    ("host", "client_host"),
+    ("assignment", "assignment"),
+)
+_PARTITION_COLUMNS = (
+    ("topic", "topic"),
+    ("partition", "partition"),
+    ("position", "ack_floor"),
+    ("end", "next_offset"),
+    ("lag", "backlog_records"),
+    ("oldest", "oldest_unsettled_ms"),
+    ("member", "session_id"),
+    ("error", "error"),
+)
+_MOVED_COLUMNS = (("topic", "topic"), ("partition", "partition"), ("position", "position"))
+
+
+@click.group("group", cls=CommandGroup)
+def command() -> None:
+    """List, describe and seek Kafka consumer groups."""
+
+
+@command.command("list")
+@click.option("--contains", default="", help="List only names that contain this text.")
+@click.pass_context
+def list_groups(ctx: click.Context, contains: str) -> None:
+    """List consumer groups with their members and lag.
+
+    The lag comes from a sample that is up to 30 seconds old, and is - if it is not known.
+    """
+    found = run(
+        ctx, lambda client: client.admin.list_consumer_groups(name_contains=contains, with_lag=True)
+    )
+    Output(settings_of(ctx).output).items([as_dict(group) for group in found], _LIST_COLUMNS)
+
+
+@command.command("describe")
+@click.argument("group", shell_complete=complete_group)
+@click.pass_context
+def describe(ctx: click.Context, group: str) -> None:
+    """Show the members of a group, and its position and lag in each partition."""
+    described = run(ctx, lambda client: client.admin.describe_consumer_group(group))
+    output = Output(settings_of(ctx).output)
+    if output.form != "table":
+        output.one(as_dict(described))
+        return
+    summary = as_dict(described.group)
+    del summary["subscription"]
+    output.one(summary | {key: summary.get(key) for key in ("member_count", "lag_records")})
+    if described.members:
+        output.items([_member_row(member) for member in described.members], _MEMBER_COLUMNS)
+    output.items([row for one in described.topics for row in _rows(one)], _PARTITION_COLUMNS)
+
+
+@command.command("seek", cls=SeekCommand)
+@click.argument("group", shell_complete=complete_group)
+@click.argument("start", callback=parse_start)
+@click.option("--topic", shell_complete=complete_topic, help="Move only in this topic.")
+@only_partitions
+@click.pass_context
+def seek(
+    ctx: click.Context, group: str, start: Start, topic: str | None, partitions: tuple[int, ...]
+) -> None:
+    """Move a group without members to a new position, by default in all of its topics.
+
+    START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h.
+    """
+    if topic == "":
+        raise click.UsageError("--topic is empty")
+
+    async def work(client: Client) -> list[dict[str, Any]]:
+        info = (await client.admin.describe_consumer_group(group)).group
+        if topic is None and info.state != "Empty":
+            # Otherwise it would move in the topics that its members do not read, and then fail.
+            text = f"consumer group {group} has members; stop them first"
+            raise failures.CommandFailed("OPERATION_CONFLICT", text)
+        topics = [topic] if topic else info.topics
+        if len(topics) > 1 and (partitions or isinstance(start, int)):
+            raise click.UsageError("an offset or --partition needs --topic: the group has several")
+        where = dict.fromkeys(partitions, start) if partitions else start
+        rows: list[dict[str, Any]] = []
+        for name in topics:
+            moved = await client.admin.seek(name, info.subscription, where)
+            full = name if "/" in name else f"default/{name}"
+            rows += ({"topic": full, "partition": n, "position": moved[n]} for n in sorted(moved))
+        return rows
+
+    with one_start_for_all(partitions):
+        Output(settings_of(ctx).output).items(run(ctx, work, changes=True), _MOVED_COLUMNS)
+
+
+def _member_row(member: pb.ConsumerGroupMember) -> dict[str, Any]:
+    assignment = [
+        f"{shown_name(one.topic)} ({','.join(map(str, one.partitions))})"
+        for one in member.assignment
+    ]
+    return as_dict(member) | {"assignment": assignment}
+
+
+def _rows(topic: pb.ConsumerGroupTopic) -> list[dict[str, Any]]:
+    if topic.HasField("error"):
+        return [{"topic": topic.topic, "error": topic.error.message}]
+    return [{"topic": topic.topic, **partition_dict(one)} for one in topic.partitions]

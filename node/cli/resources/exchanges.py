@@ -1,0 +1,131 @@
+"""`quorumq exchange`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_exchange
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import listed_namespace_option, namespace_option
+from node.cli.framework.output import Output, as_dict
+from node.cli.framework.session import confirm, run, settings_of, yes_option
+from node.cli.messages.exchange_publish import publish
+from quorumq.routing import EXCHANGE_TYPES
+from quorumq.v1 import routing_pb2 as pb
+
+_FLAGS = ("durable", "auto_delete", "internal", "delayed", "predeclared")
+_COLUMNS = (
+    ("namespace", "namespace"),
+    ("exchange", "name"),
+    ("type", "type"),
+    ("bindings", "binding_count"),
+    ("alternate", "alternate"),
+    ("flags", "flags"),
+)
+
+
+@click.group("exchange", cls=CommandGroup, commands=[publish])
+def command() -> None:
+    """Create, list and delete exchanges, and publish through them.
+
+    An exchange copies each message to the queues whose bindings match it.
+    """
+
+
+@command.command("create")
+@click.argument("name")
+@namespace_option
+@click.option(
+    "--type",
+    type=click.Choice(list(EXCHANGE_TYPES)),
+    default="direct",
+    show_default=True,
+    help="How bindings are matched. For AMQP's x-delayed-message, add --delayed.",
+)
+@click.option(
+    "--durable/--transient",
+    default=True,
+    help="Backups contain only durable exchanges. Both kinds survive a restart. Default: durable.",
+)
+@click.option(
+    "--auto-delete", is_flag=True, help="Delete the exchange when its last binding is removed."
+)
+@click.option("--internal", is_flag=True, help="Accept messages only from other exchanges.")
+@click.option(
+    "--alternate-exchange",
+    shell_complete=complete_exchange,
+    help="Exchange for messages that match no binding. Default: discard them.",
+)
+@click.option(
+    "--default-alternate-exchange",
+    shell_complete=complete_exchange,
+    help="The same, but declarations need not name it, and it can be replaced.",
+)
+@click.option(
+    "--delayed", is_flag=True, help="Delay each message by the milliseconds in its header x-delay."
+)
+@click.option(
+    "--hash-header",
+    default="",
+    help="Header that a consistent-hash exchange hashes instead of the routing key.",
+)
+@click.option(
+    "--hash-property",
+    default="",
+    metavar="message_id|correlation_id|timestamp",
+    help="The same for a property of the message.",
+)
+@click.pass_context
+def create(ctx: click.Context, /, name: str, **given: Any) -> None:
+    """Create an exchange. Succeeds if an exchange with the same settings already exists."""
+    declared = run(ctx, lambda client: client.routing.declare_exchange(name, **given), changes=True)
+    output, shown = Output(settings_of(ctx).output), as_dict(declared.exchange)
+    if output.form == "table":
+        shown |= {
+            field: "''" if v == "" else v
+            for field, v in shown.pop("config").items()
+            if v != "" or not field.startswith("hash_")
+        }
+    output.one(shown)
+
+
+@command.command("list")
+@listed_namespace_option
+@click.option("--prefix", default="", help="List only names with this prefix.")
+@click.pass_context
+def list_exchanges(ctx: click.Context, /, **given: Any) -> None:
+    """List exchanges, including those that every namespace has."""
+    found = run(ctx, lambda client: client.routing.list_exchanges(**given))
+    output = Output(settings_of(ctx).output)
+    output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], _COLUMNS)
+
+
+@command.command("delete")
+@click.argument("name", shell_complete=complete_exchange)
+@namespace_option
+@click.option("--if-unused", is_flag=True, help="Fail if there are bindings from the exchange.")
+@yes_option
+@click.pass_context
+def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
+    """Delete an exchange with its bindings. Queues keep their messages."""
+    confirm(yes, "deleting an exchange", f"Delete exchange {name} and its bindings?")
+
+    if not run(ctx, lambda client: client.routing.delete_exchange(name, **given), changes=True):
+        raise failures.CommandFailed(
+            "EXCHANGE_NOT_FOUND", f"there is no exchange {name} in {given['namespace']}"
+        )
+
+
+def _row(exchange: pb.ExchangeInfo) -> dict[str, Any]:
+    row = as_dict(exchange) | as_dict(exchange.config)
+    alternate = row.get("alternate_exchange", row.get("default_alternate_exchange"))
+    hashed = exchange.config.hash_header or exchange.config.hash_property
+    return row | {
+        "name": exchange.name or "''",
+        "type": row["type"].lower().replace("_", "-") + (f" ({hashed})" if hashed else ""),
+        "alternate": "''" if alternate == "" else alternate,
+        "flags": [flag.replace("_", "-") for flag in _FLAGS if row[flag]],
+    }

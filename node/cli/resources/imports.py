@@ -1,0 +1,78 @@
+"""`quorumq import`."""
+
+from __future__ import annotations
+
+import sys
+from typing import BinaryIO
+
+import click
+
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.output import Output
+from node.cli.framework.session import run, settings_of
+from node.cli.resources.import_report import print_report
+from node.protocols.rabbitmq_import.applying import TopologyImporter
+from node.protocols.rabbitmq_import.definitions import (
+    FILE_BYTES_MAX,
+    DefinitionsFile,
+    InvalidDefinitions,
+)
+from node.protocols.rabbitmq_import.plan import ImportPlan
+from node.protocols.rabbitmq_import.report import ImportReport
+
+
+@click.group("import", cls=CommandGroup)
+def command() -> None:
+    """Recreate the topology of another broker."""
+
+
+@command.command("rabbitmq")
+@click.argument("file", type=click.File("rb"))
+@click.option("--dry-run", is_flag=True, help="Compare with the cluster, but change nothing.")
+@click.option(
+    "--vhost",
+    help="Import only this virtual host. The export of a single virtual host is imported into it.",
+)
+@click.option(
+    "--users",
+    "with_users",
+    is_flag=True,
+    help="Also create the users with their password hashes, and grant their permissions.",
+)
+@click.pass_context
+def rabbitmq(
+    ctx: click.Context, file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool
+) -> None:
+    """Create the exchanges, queues and bindings of a RabbitMQ definitions file.
+
+    FILE comes from `rabbitmqctl export_definitions` or the management UI; - is standard input.
+    Messages are not copied and nothing is deleted, so the command can be repeated. It lists what it
+    cannot carry over, and then exits with code 4.
+    """
+    if vhost == "":
+        raise click.BadParameter("the name is empty", param_hint="--vhost")
+    report = ImportReport()
+    try:
+        definitions = DefinitionsFile(file.read(FILE_BYTES_MAX + 1), vhost)
+        plan = ImportPlan(definitions, report, with_users=with_users)
+    except InvalidDefinitions as error:
+        raise failures.bad_input(str(error)) from error
+    try:
+        run(
+            ctx,
+            lambda client: TopologyImporter(client, plan, report, is_dry_run=dry_run).run(),
+            changes=not dry_run,
+        )
+    except failures.CommandFailed as failure:
+        if report.has_changes and not dry_run:
+            failure.message += "; a part was imported, and repeating the command completes it"
+            if failure.exit_code == failures.UNAVAILABLE:
+                failure.exit_code = failures.OUTCOME_UNKNOWN
+        raise
+    print_report(report, Output(settings_of(ctx).output), is_dry_run=dry_run)
+    if report.missing:
+        sys.stdout.flush()
+        verb = "cannot be" if dry_run else "was not" if report.missing == 1 else "were not"
+        things = "1 item" if report.missing == 1 else f"{report.missing:,} items"
+        raise failures.CommandFailed("INCOMPLETE", f"{things} {verb} carried over")

@@ -1,0 +1,279 @@
+"""`quorumq queue`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import click
+
+from node.cli.activity.connections import show_consumers_of
+from node.cli.completion import complete_exchange, complete_queue
+from node.cli.framework import failures
+from node.cli.framework.configs import settings_given
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import listed_namespace_option, namespace_option
+from node.cli.framework.numbers import ByteSize, Milliseconds
+from node.cli.framework.output import Output, as_dict
+from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from quorumq.v1 import queues_pb2 as pb
+
+_force_option = click.option(
+    "--force", is_flag=True, help="Also if the queue is exclusive to a connection."
+)
+_COLUMNS = (
+    ("namespace", "namespace"),
+    ("queue", "name"),
+    ("ready", "ready_messages"),
+    ("unacknowledged", "unacknowledged_messages"),
+    ("delayed", "delayed_messages"),
+    ("refused", "refused_messages"),
+    ("consumers", "consumers"),
+    ("settings", "settings"),
+)
+_TRANSACTION_COLUMNS = (
+    ("held back", "withheld_messages"),
+    ("by transaction", "blocking_transaction_id"),
+)
+_INT64_MAX = (1 << 63) - 1
+_UINT32 = click.IntRange(0, (1 << 32) - 1)
+
+_with_settings = options(
+    click.option(
+        "--durable/--transient",
+        default=True,
+        help="What AMQP clients must declare. Both kinds survive a restart. Default: durable.",
+    ),
+    click.option(
+        "--auto-delete", is_flag=True, help="Delete the queue when its last consumer has gone."
+    ),
+    click.option(
+        "--message-ttl",
+        "message_ttl_ms",
+        type=Milliseconds(0, _INT64_MAX),
+        help="Expire messages that have been in the queue this long, such as 30s.",
+    ),
+    click.option(
+        "--idle-expiry",
+        "idle_expiry_ms",
+        type=Milliseconds(1, _INT64_MAX),
+        help="Delete the queue when it has not been used for this long.",
+    ),
+    click.option(
+        "--priority-max",
+        type=click.IntRange(0, 255),
+        help="Deliver strictly by priority, up to this one. Default: ignore priorities.",
+    ),
+    click.option(
+        "--length-max", type=click.IntRange(0, _INT64_MAX), help="Maximum number of ready messages."
+    ),
+    click.option(
+        "--length-bytes-max",
+        type=ByteSize(0, _INT64_MAX),
+        help="Maximum size of the bodies of the ready messages, such as 1GB.",
+    ),
+    click.option(
+        "--overflow",
+        type=click.Choice(["drop-head", "reject-publish", "reject-publish-dlx"]),
+        help="What happens at a maximum. Default: drop-head.",
+    ),
+    click.option(
+        "--dead-letter-exchange",
+        shell_complete=complete_exchange,
+        help="Exchange for rejected, expired and dropped messages; '' is the default exchange."
+        " Default: discard them.",
+    ),
+    click.option(
+        "--dead-letter-routing-key", help="Routing key of dead letters. Default: their own."
+    ),
+    click.option(
+        "--delivery-limit",
+        type=_UINT32,
+        help="Dead-letter a message that returns to the queue more often than this.",
+    ),
+    click.option(
+        "--single-active-consumer", is_flag=True, help="Deliver only to the oldest consumer."
+    ),
+    click.option(
+        "--message-groups", is_flag=True, help="Deliver all messages of a key to the same consumer."
+    ),
+    click.option(
+        "--selector",
+        metavar="CONDITION",
+        help="Keep only messages that match this SQL-92 condition, and discard the others.",
+    ),
+    click.option(
+        "--shows-delivery-count",
+        is_flag=True,
+        help="Send x-delivery-count to AMQP consumers even without --delivery-limit.",
+    ),
+)
+
+
+@click.group("queue", cls=CommandGroup)
+def command() -> None:
+    """Create, list, describe, purge and delete queues.
+
+    A queue is a topic with one queue subscription, under the name that AMQP and SQS clients use.
+    """
+
+
+@command.command("create")
+@click.argument("name")
+@namespace_option
+@_with_settings
+@click.option(
+    "--partitions",
+    type=_UINT32,
+    help="Number of partitions. Order, priorities and limits apply to each. Default: 1.",
+)
+@click.option(
+    "--replication-factor", type=_UINT32, help="Number of replicas per partition of a new queue."
+)
+@click.option(
+    "--policy",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="A setting that applies although declarations do not name it, such as length_max=1000."
+    " Can be repeated. Together they replace the queue's policy.",
+)
+@click.option("--no-policy", is_flag=True, help="Remove the queue's policy.")
+@click.pass_context
+def create(
+    ctx: click.Context,
+    /,
+    name: str,
+    namespace: str,
+    policy: tuple[str, ...],
+    no_policy: bool,
+    partitions: int | None,
+    replication_factor: int | None,
+    **given: Any,
+) -> None:
+    """Create a queue. Succeeds if a queue with the same settings already exists."""
+    if policy and no_policy:
+        raise click.UsageError("--policy cannot be used with --no-policy")
+    config = pb.QueueConfig(**settings_given(pb.QueueConfig, (), given))
+    overrides = None
+    if policy or no_policy:
+        overrides = pb.QueueConfig(**settings_given(pb.QueueConfig, policy, {}, option="--policy"))
+
+    declared = run(
+        ctx,
+        lambda client: client.routing.declare_queue(
+            name,
+            namespace=namespace,
+            config=config,
+            policy=overrides,
+            partitions=partitions,
+            replication_factor=replication_factor,
+        ),
+        changes=True,
+    )
+    _show(ctx, declared.queue)
+
+
+@command.command("list")
+@listed_namespace_option
+@click.option("--prefix", default="", help="List only names with this prefix.")
+@click.pass_context
+def list_queues(ctx: click.Context, namespace: str | None, prefix: str) -> None:
+    """List queues with their numbers of messages and consumers."""
+    found = run(
+        ctx,
+        lambda client: client.routing.list_queues(
+            namespace=namespace, prefix=prefix, with_counts=True
+        ),
+    )
+    output = Output(settings_of(ctx).output)
+    rows = [as_dict(queue) for queue in found]
+    if output.form == "table":
+        for row in rows:
+            settings = _notable(row.get("config") or {}) | _notable(row.get("policy", {}))
+            settings.pop("shows_delivery_count", None)
+            if "exclusive_node_id" in row:
+                settings["exclusive_node_id"] = row["exclusive_node_id"]
+            row["settings"] = settings or None
+    is_withheld = any(queue.withheld_messages for queue in found)
+    output.items(rows, _COLUMNS + _TRANSACTION_COLUMNS * is_withheld)
+
+
+@command.command("describe")
+@click.argument("name", shell_complete=complete_queue)
+@namespace_option
+@click.pass_context
+def describe(ctx: click.Context, name: str, namespace: str) -> None:
+    """Show a queue's settings, its counts, its consumers, and the topic that stores it."""
+    _show(ctx, run(ctx, lambda client: client.routing.get_queue(name, namespace=namespace)))
+    show_consumers_of(ctx, namespace=namespace, queue=name)
+
+
+@command.command("purge")
+@click.argument("name", shell_complete=complete_queue)
+@namespace_option
+@_force_option
+@yes_option
+@click.pass_context
+def purge(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
+    """Discard the ready messages of a queue. Unacknowledged ones stay."""
+    confirm(yes, "purging a queue", f"Discard the ready messages of queue {name}?")
+
+    with _suggesting_force():
+        purged = run(ctx, lambda client: client.routing.purge_queue(name, **given), changes=True)
+    Output(settings_of(ctx).output).one({"purged_messages": purged})
+
+
+@command.command("delete")
+@click.argument("name", shell_complete=complete_queue)
+@namespace_option
+@click.option("--if-unused", is_flag=True, help="Fail if the queue has a consumer.")
+@click.option("--if-empty", is_flag=True, help="Fail if a message is ready.")
+@_force_option
+@yes_option
+@click.pass_context
+def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
+    """Delete a queue with its messages and bindings."""
+    confirm(yes, "deleting a queue", f"Delete queue {name} and all its messages?")
+
+    with _suggesting_force():
+        deleted = run(ctx, lambda client: client.routing.delete_queue(name, **given), changes=True)
+    if not deleted.existed:
+        raise failures.CommandFailed(
+            "SUBSCRIPTION_NOT_FOUND", f"there is no queue {name} in {given['namespace']}"
+        )
+    Output(settings_of(ctx).output).one({"deleted_messages": deleted.deleted_messages})
+
+
+@contextmanager
+def _suggesting_force() -> Iterator[None]:
+    try:
+        yield
+    except failures.CommandFailed as failure:
+        is_locked = failure.message.startswith("cannot obtain exclusive access")
+        if failure.reason != "OPERATION_CONFLICT" or not is_locked:
+            raise
+        text = f"{failure.message}: it belongs to a connection. Use --force to proceed anyway"
+        raise failures.CommandFailed(failure.reason, text) from failure
+
+
+def _show(ctx: click.Context, queue: pb.QueueInfo) -> None:
+    output, shown = Output(settings_of(ctx).output), as_dict(queue)
+    if output.form == "table":
+        shown |= _notable(shown.pop("config", None) or {})
+        if not queue.member_queues:
+            shown.pop("member_queues", None)
+        shown["policy"] = _notable(shown.pop("policy", {})) or None
+        for name, meter in shown.pop("activity", {}).items():
+            shown[name] = f"{meter['total']:,} ({meter['per_second']:,.1f}/s)"
+    output.one(shown)
+
+
+def _notable(config: dict[str, Any]) -> dict[str, Any]:
+    """Leaves out the defaults, and shows that an empty name is set."""
+    return {
+        name: "''" if value == "" else value
+        for name, value in config.items()
+        if value is not False
+        and (name, value) not in (("overflow", "UNSPECIFIED"), ("selector", ""))
+    }

@@ -1,0 +1,175 @@
+"""Implements `quorumq schedule`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_queue, complete_schedule, complete_topic
+from node.cli.framework import failures, typed_pairs
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import listed_namespace_option, namespace_option
+from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.output import Output, as_dict
+from node.cli.framework.quantities import shown_duration
+from node.cli.framework.session import options, run, settings_of
+from quorumq.v1 import schedules_pb2 as pb
+
+_NUMBER_MAX = 2**53 - 1
+# The node refuses a much smaller record, and names its limit.
+_INPUT_BYTES_MAX = 1 << 20
+_COLUMNS = (
+    ("namespace", "namespace"),
+    ("schedule", "schedule_id"),
+    ("target", "target"),
+    ("timing", "timing"),
+    ("next", "next_at_ms"),
+    ("published", "published_count"),
+    ("skipped", "skipped_count"),
+    ("blocked", "blocked"),
+)
+
+_timing = options(
+    click.option(
+        "--delay",
+        "delay_ms",
+        type=Milliseconds(0, _NUMBER_MAX),
+        default=0,
+        help="Time until the first occurrence, such as 10m. Default: 0.",
+    ),
+    click.option(
+        "--period",
+        "period_ms",
+        type=Milliseconds(0, _NUMBER_MAX),
+        help="Time between occurrences. Default: publish once.",
+    ),
+    click.option(
+        "--repeat",
+        type=click.IntRange(0, _NUMBER_MAX),
+        help="With --period, how many occurrences follow the first. Default: no limit.",
+    ),
+    click.option(
+        "--cron",
+        default="",
+        metavar="EXPRESSION",
+        help="Begin at every time that matches, such as '0 9 * * MON-FRI'.",
+    ),
+    click.option("--time-zone", default="", help="IANA time zone of --cron. Default: UTC."),
+    click.option(
+        "--catch-up",
+        "catch_up_ms",
+        type=Milliseconds(0, _NUMBER_MAX),
+        help="Skip occurrences that are later than this, except the latest. Default: 1d.",
+    ),
+)
+_record = options(
+    click.option("--key", help="Key of the record. Default: none."),
+    click.option(
+        "--header",
+        "headers",
+        multiple=True,
+        metavar="NAME=VALUE",
+        help=f"Add a header to the record. {typed_pairs.HELP}",
+    ),
+    click.option("--subject", default="", help="Subject, used by subscription filters."),
+    click.option("--priority", type=click.IntRange(0, 9), default=0, help="Priority. Default: 0."),
+    click.option(
+        "--ttl",
+        "ttl_ms",
+        type=Milliseconds(1, _NUMBER_MAX),
+        help="Time to live of each occurrence.",
+    ),
+)
+
+
+@click.group("schedule", cls=CommandGroup)
+def command() -> None:
+    """Publish a record later or repeatedly."""
+
+
+@command.command("create")
+@click.argument("value")
+@click.option("--topic", shell_complete=complete_topic, help="Publish to this topic.")
+@click.option("--queue", shell_complete=complete_queue, help="Publish to this queue.")
+@click.option("--id", "schedule_id", help="Name the schedule, so that a repeat changes nothing.")
+@namespace_option
+@_timing
+@_record
+@click.pass_context
+def create(ctx: click.Context, /, value: str, key: str | None, **given: Any) -> None:
+    """Create a schedule that publishes VALUE. With `-`, the value is all of standard input."""
+    if (given["topic"] is None) == (given["queue"] is None):
+        raise click.UsageError("give exactly one of --topic and --queue")
+    if given["repeat"] and given["period_ms"] is None:
+        raise click.UsageError("--repeat needs --period")
+    if given["schedule_id"] == "":
+        raise click.UsageError("--id is empty")
+    if given["namespace"] == "default":
+        given["namespace"] = ""  # A topic's full name may choose another one.
+    given["headers"] = typed_pairs.parse_typed_pairs(given["headers"], option="--header")
+    given["key"] = None if key is None else os.fsencode(key)
+    data = sys.stdin.buffer.read(_INPUT_BYTES_MAX) if value == "-" else os.fsencode(value)
+    created = run(ctx, lambda client: client.schedules.create_schedule(data, **given), changes=True)
+    output = Output(settings_of(ctx).output)
+    shown = _shown(created.schedule, output)
+    if output.form == "table":
+        shown = {name: shown[name] for _, name in _COLUMNS[:5]}
+    output.one(shown | {"already_existed": created.already_existed})
+
+
+@command.command("list")
+@listed_namespace_option
+@click.option("--prefix", default="", help="List only ids with this prefix.")
+@click.option("--topic", default="", shell_complete=complete_topic, help="List only this topic's.")
+@click.option("--queue", default="", shell_complete=complete_queue, help="List only this queue's.")
+@click.option("--blocked", "only_blocked", is_flag=True, help="List only blocked schedules.")
+@click.pass_context
+def list_schedules(ctx: click.Context, /, **given: Any) -> None:
+    """List the schedules that have not finished."""
+    output = Output(settings_of(ctx).output)
+    found = run(ctx, lambda client: client.schedules.list_schedules(**given))
+    output.items([_shown(one, output) for one in found], _COLUMNS)
+
+
+@command.command("cancel")
+@click.argument("schedule_id", metavar="ID", shell_complete=complete_schedule)
+@namespace_option
+@click.option("--if-exists", is_flag=True, help="Succeed if there is no such schedule.")
+@click.pass_context
+def cancel(ctx: click.Context, schedule_id: str, namespace: str, if_exists: bool) -> None:
+    """End a schedule. The records that it has published stay."""
+    existed = run(
+        ctx,
+        lambda client: client.schedules.cancel_schedule(schedule_id, namespace=namespace),
+        changes=True,
+    )
+    if not existed and not if_exists:
+        text = f"namespace {namespace} has no unfinished schedule {schedule_id!r}"
+        raise failures.CommandFailed("SCHEDULE_NOT_FOUND", text)
+    Output(settings_of(ctx).output).one({"schedule_id": schedule_id, "existed": existed})
+
+
+def _shown(info: pb.ScheduleInfo, output: Output) -> dict[str, Any]:
+    row = as_dict(info)
+    if output.form == "table":
+        topic = info.topic.partition("/")[2]
+        row["target"] = f"queue {info.queue}" if info.queue else f"topic {topic}"
+        row["timing"] = _in_words(info.timing)
+        row["blocked"] = info.blocked.message
+    return row
+
+
+def _in_words(timing: pb.ScheduleTiming) -> str:
+    parts = []
+    if timing.cron:
+        parts.append(f"{timing.cron} {timing.time_zone or 'UTC'}")
+    if timing.delay_ms:
+        parts.append(f"after {shown_duration(timing.delay_ms, is_exact=True)}")
+    if timing.repeat or timing.endless:
+        parts.append(f"every {shown_duration(timing.period_ms, is_exact=True)}")
+    if timing.repeat:
+        parts.append(f"{timing.repeat + 1} times")
+    return ", ".join(parts) or "once"

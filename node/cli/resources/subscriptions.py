@@ -1,0 +1,311 @@
+"""`quorumq subscription`."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from typing import Any, Literal
+
+import click
+
+from node.cli.activity.transactions import show_blocking
+from node.cli.completion import complete_subscription, complete_topic
+from node.cli.framework import failures
+from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
+from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.output import Output, as_dict, shown_time
+from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.cli.messages.read import one_start_for_all, parse_start
+from quorumq import Client, QuorumqError, Start
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import errors_pb2
+
+_LIST_COLUMNS = (
+    ("topic", "topic"),
+    ("subscription", "name"),
+    ("kind", "kind"),
+    ("created", "created"),
+    ("id", "subscription_id"),
+)
+PARTITION_COLUMNS = (
+    ("partition", "partition"),
+    ("backlog", "backlog_records"),
+    ("leased", "leased_records"),
+    ("delayed", "delayed_records"),
+    ("to dead letters", "dead_lettering_records"),
+    ("oldest", "oldest_unsettled_ms"),
+    ("settled below", "ack_floor"),
+    ("trimmed", "retention_dropped_records"),
+    ("expired", "ttl_dropped_records"),
+    ("exhausted", "attempt_limit_dropped_records"),
+    ("owner", "session_id"),
+    ("error", "error"),
+)
+
+subscription_arguments = options(
+    click.argument("topic", shell_complete=complete_topic),
+    click.argument("subscription", shell_complete=complete_subscription),
+)
+# A command that takes no further argument accepts a queue's name alone.
+queue_or_subscription_arguments = options(
+    click.argument("topic", shell_complete=complete_topic),
+    click.argument(
+        "subscription", shell_complete=complete_subscription, default=QUEUE_SUBSCRIPTION
+    ),
+)
+_with_settings = options(
+    click.option(
+        "--lease-ms",
+        "--lease",
+        type=Milliseconds(0),
+        help="Lease duration, in milliseconds or with a unit (30s). 0 means until the session"
+        " ends.",
+    ),
+    click.option(
+        "--failed-attempts-max",
+        type=int,
+        help="Failed attempts after which a record is dead-lettered, or discarded if there is no"
+        " dead-letter topic. 0 means unlimited. Default: 20 with a dead-letter topic,"
+        " otherwise 0.",
+    ),
+    click.option(
+        "--dead-letter-topic",
+        shell_complete=complete_topic,
+        help="Topic that receives dead letters.",
+    ),
+    click.option(
+        "--filter",
+        help='Deliver only records that match this expression, such as headers.type == "order".',
+    ),
+    click.option(
+        "--selector",
+        metavar="CONDITION",
+        help="Deliver only records that match this SQL-92 condition, and discard the others.",
+    ),
+    config_option(pb.SubscriptionConfig),
+)
+only_partitions = click.option(
+    "--partition",
+    "partitions",
+    type=click.IntRange(0),
+    multiple=True,
+    help="Change only this partition. Can be repeated.",
+)
+
+
+@click.group("subscription", cls=CommandGroup)
+def command() -> None:
+    """Create, list, describe, alter, seek, purge and delete subscriptions."""
+
+
+@command.command("create")
+@subscription_arguments
+@click.option(
+    "--kind",
+    type=click.Choice(["queue", "stream"]),
+    required=True,
+    help="queue: records are leased and settled individually. stream: records are consumed in"
+    " order and positions are committed.",
+)
+@click.option(
+    "--from",
+    "start",
+    callback=parse_start,
+    default="latest",
+    show_default=True,
+    metavar="START",
+    help="Start position: earliest, latest, an offset, an ISO 8601 time, or a relative time"
+    " such as -1h.",
+)
+@click.option(
+    "--message-groups",
+    is_flag=True,
+    default=None,
+    help="Deliver all records of a key to the same consumer. Cannot be changed later.",
+)
+@_with_settings
+@click.pass_context
+def create(
+    ctx: click.Context,
+    /,
+    topic: str,
+    subscription: str,
+    kind: Literal["queue", "stream"],
+    start: Start,
+    more: tuple[str, ...],
+    **given: Any,
+) -> None:
+    """Create a subscription. Succeeds if an identical subscription already exists."""
+    wanted = settings_given(pb.SubscriptionConfig, more, {"kind": kind, **given})
+    del wanted["kind"]  # the client has its own names for it
+
+    async def work(client: Client) -> pb.SubscriptionInfo:
+        created = await client.admin.create_subscription(
+            topic, subscription, kind=kind, start=start, **wanted
+        )
+        await _check_dead_letter_topic(client, wanted)
+        return created
+
+    Output(settings_of(ctx).output).one(_subscription_dict(run(ctx, work, changes=True)))
+
+
+@command.command("list")
+@click.argument("topic", shell_complete=complete_topic, default="")
+@click.pass_context
+def list_subscriptions(ctx: click.Context, topic: str) -> None:
+    """List the subscriptions of TOPIC, or of all topics."""
+
+    found = run(ctx, lambda client: client.admin.list_subscriptions(topic))
+    rows = [_subscription_dict(row) for row in found]
+    Output(settings_of(ctx).output).items(rows, _LIST_COLUMNS)
+
+
+@command.command("describe")
+@queue_or_subscription_arguments
+@click.pass_context
+def describe(ctx: click.Context, topic: str, subscription: str) -> None:
+    """Show the settings of a subscription and its progress."""
+
+    described = run(ctx, lambda client: client.admin.describe_subscription(topic, subscription))
+    output = Output(settings_of(ctx).output)
+    if output.form != "table":
+        output.one(as_dict(described))
+        return
+    output.one(_subscription_dict(described.subscription))
+    output.items([partition_dict(row) for row in described.partitions], PARTITION_COLUMNS)
+    show_blocking(output, described.partitions)
+
+
+@command.command("alter")
+@queue_or_subscription_arguments
+@_with_settings
+@reset_option
+@click.pass_context
+def alter(
+    ctx: click.Context,
+    /,
+    topic: str,
+    subscription: str,
+    more: tuple[str, ...],
+    reset: tuple[str, ...],
+    **given: Any,
+) -> None:
+    """Change settings of a subscription."""
+    wanted = changes_given(pb.SubscriptionConfig, more, given, reset)
+
+    async def work(client: Client) -> pb.SubscriptionInfo:
+        altered = await client.admin.alter_subscription(topic, subscription, reset=reset, **wanted)
+        await _check_dead_letter_topic(client, wanted)
+        return altered
+
+    Output(settings_of(ctx).output).one(_subscription_dict(run(ctx, work, changes=True)))
+
+
+class SeekCommand(click.Command):
+    """Accepts a relative time such as -1h, which click would parse as the options -1 and -h."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rewritten = [f"now{arg}" if re.match(r"-[0-9.]+ ?[A-Za-z]", arg) else arg for arg in args]
+        return super().parse_args(ctx, rewritten[:end] + args[end:])
+
+
+@command.command("seek", cls=SeekCommand)
+@subscription_arguments
+@click.argument("start", callback=parse_start)
+@only_partitions
+@click.pass_context
+def seek(
+    ctx: click.Context, topic: str, subscription: str, start: Start, partitions: tuple[int, ...]
+) -> None:
+    """Move a subscription to a new position.
+
+    START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h. Records
+    from that position on are delivered again, and earlier ones are skipped. Consumers lose their
+    sessions and leases.
+    """
+
+    async def work(client: Client) -> dict[int, int]:
+        where = dict.fromkeys(partitions, start) if partitions else start
+        return await client.admin.seek(topic, subscription, where)
+
+    with one_start_for_all(partitions):
+        moved = run(ctx, work, changes=True)
+    rows = [{"partition": partition, "position": moved[partition]} for partition in sorted(moved)]
+    columns = (("partition", "partition"), ("position", "position"))
+    Output(settings_of(ctx).output).items(rows, columns)
+
+
+@command.command("purge")
+@queue_or_subscription_arguments
+@only_partitions
+@click.option("--keep-sessions", is_flag=True, help="Keep the consumers of a queue connected.")
+@yes_option
+@click.pass_context
+def purge(
+    ctx: click.Context,
+    topic: str,
+    subscription: str,
+    partitions: tuple[int, ...],
+    keep_sessions: bool,
+    yes: bool,
+) -> None:
+    """Mark all stored records as settled.
+
+    The records remain in the topic for other subscriptions and readers. Consumers lose their
+    leases and, unless --keep-sessions is given, their sessions.
+    """
+    confirm(
+        yes, "purging a subscription", f"Skip all that {subscription} has not settled of {topic}?"
+    )
+
+    async def work(client: Client) -> int:
+        return await client.admin.purge(
+            topic, subscription, partitions, keep_sessions=keep_sessions
+        )
+
+    Output(settings_of(ctx).output).one({"purged_records": run(ctx, work, changes=True)})
+
+
+@command.command("delete")
+@subscription_arguments
+@yes_option
+@click.pass_context
+def delete(ctx: click.Context, topic: str, subscription: str, yes: bool) -> None:
+    """Delete a subscription. Its records remain in the topic."""
+    confirm(yes, "deleting a subscription", f"Delete subscription {subscription} of {topic}?")
+
+    run(ctx, lambda client: client.admin.delete_subscription(topic, subscription), changes=True)
+
+
+async def _check_dead_letter_topic(client: Client, wanted: dict[str, Any]) -> None:
+    """It may be created later, so the nodes take any name: also one that was mistyped."""
+    name = wanted.get("dead_letter_topic")
+    if not name:
+        return
+    with contextlib.suppress(QuorumqError):  # what was asked for is done, whatever comes of this
+        (told,) = (await client.admin.metadata(name)).topics
+        if told.error.reason == errors_pb2.REASON_TOPIC_NOT_FOUND:
+            failures.warn(
+                f"there is no topic {name} yet: records that are given up wait until it is created"
+            )
+
+
+def partition_dict(partition: pb.SubscriptionPartition) -> dict[str, Any]:
+    row = as_dict(partition)
+    if partition.HasField("error"):
+        return {"partition": partition.partition, "error": partition.error.message}
+    return row
+
+
+def _subscription_dict(row: pb.SubscriptionInfo) -> dict[str, Any]:
+    return {
+        "topic": row.topic,
+        "name": row.name,
+        "subscription_id": row.subscription_id,
+        **as_dict(row.config),
+        "created_at_ms": row.created_at_ms,
+        "created": shown_time(row.created_at_ms),
+    }

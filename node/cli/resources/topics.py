@@ -1,0 +1,280 @@
+"""`quorumq topic`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.activity.transactions import show_open
+from node.cli.completion import complete_topic
+from node.cli.framework import failures
+from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.output import Output, as_dict, shown_bytes, shown_name, shown_time, table
+from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from quorumq import Client
+from quorumq.v1 import admin_pb2 as pb
+
+_LIST_COLUMNS = (
+    ("topic", "name"),
+    ("partitions", "partitions"),
+    ("replicas", "replication_factor"),
+    ("retention size", "retention_bytes"),
+    ("retention time", "retention_ms"),
+    ("created", "created"),
+    ("id", "topic_id"),
+)
+_PARTITION_COLUMNS = (
+    ("partition", "partition"),
+    ("leader", "leader"),
+    ("replicas (* in sync, ~ learner)", "replicas"),
+    ("earliest", "earliest_offset"),
+    ("latest", "latest_offset"),
+    ("records", "record_count"),
+    ("size", "stored_bytes"),
+    ("producers", "producer_count"),
+    ("error", "error"),
+)
+# Without a leader nothing else is known of a partition. A 0 there would look like lost records.
+_KNOWN_WITHOUT_LEADER = ("partition", "leader", "replicas", "recovered_at_ms", "error")
+
+_with_settings = options(
+    click.option("--replication-factor", type=int, help="Number of replicas per partition."),
+    click.option(
+        "--retention-bytes",
+        metavar="SIZE",
+        help="Maximum size of each partition, such as 1GB. 0 means unlimited.",
+    ),
+    click.option(
+        "--retention-ms",
+        "--retention",
+        type=Milliseconds(0),
+        help="Maximum age of records, in milliseconds or with a unit (7d). 0 means unlimited.",
+    ),
+    click.option(
+        "--compaction/--no-compaction",
+        default=None,
+        help="Keep only the latest record of each key. Every record then needs a key.",
+    ),
+    config_option(pb.TopicConfig),
+)
+
+
+@click.group("topic", cls=CommandGroup)
+def command() -> None:
+    """Create, list, describe, alter and delete topics."""
+
+
+@command.command("create")
+@click.argument("name")
+@click.option(
+    "--partitions",
+    type=int,
+    help="Number of partitions, which can be raised later but not lowered. Default: 1.",
+)
+@_with_settings
+@click.pass_context
+def create(ctx: click.Context, /, name: str, more: tuple[str, ...], **given: Any) -> None:
+    """Create a topic. Succeeds if an identical topic already exists."""
+    wanted = settings_given(pb.TopicConfig, more, given)
+
+    async def work(client: Client) -> pb.TopicInfo:
+        return await client.admin.create_topic(name, config=pb.TopicConfig(**wanted))
+
+    topic = run(ctx, work, changes=True)
+    Output(settings_of(ctx).output).one(_topic_dict(topic))
+    factor = topic.config.replication_factor
+    if pending := topic.pending_replication_factor:
+        failures.warn(
+            f"the cluster has nodes for {factor} of {pending} replicas. The topic gets the others"
+            f" when the cluster has {pending} nodes"
+        )
+    elif factor % 2 == 0:
+        failures.warn(
+            f"a majority of the replicas must be up, so {factor} survive no more failures than"
+            f" {factor - 1}"
+        )
+
+
+@command.command("list")
+@click.option("--prefix", default="", help="List only names with this prefix.")
+@click.option("--namespace", help="List only this namespace.")
+@click.pass_context
+def list_topics(ctx: click.Context, prefix: str, namespace: str | None) -> None:
+    """List topics by name."""
+
+    found = run(ctx, lambda client: client.admin.list_topics(namespace=namespace, prefix=prefix))
+    topics = [_topic_dict(topic) for topic in found]
+    Output(settings_of(ctx).output).items(topics, _LIST_COLUMNS)
+
+
+@command.command("describe")
+@click.argument("name", shell_complete=complete_topic)
+@click.pass_context
+def describe(ctx: click.Context, name: str) -> None:
+    """Show a topic's settings, partitions, replicas and open transactions."""
+
+    described = run(ctx, lambda client: client.admin.describe_topic(name))
+    output = Output(settings_of(ctx).output)
+    if output.form != "table":
+        output.one({**as_dict(described), "partitions": partition_dicts(described)})
+        return
+    output.one(_topic_dict(described.topic))
+    rows = [partition_row(partition) for partition in described.partitions]
+    headings = [heading for heading, _ in _PARTITION_COLUMNS]
+    if any(partition.open_transaction_count for partition in described.partitions):
+        at = headings.index("latest")
+        headings.insert(at, "stable")
+        for row, one in zip(rows, described.partitions, strict=True):
+            row.insert(at, f"{one.stable_offset:,}" if one.HasField("stable_offset") else "-")
+    table(rows, headings)
+    listed = [one for partition in described.partitions for one in partition.open_transactions]
+    show_open(output, listed, "Open transactions")
+    if more := sum(one.open_transaction_count for one in described.partitions) - len(listed):
+        print(f"and {more:,} more; see `quorumq transaction list`")
+    for partition in described.partitions:
+        if partition.HasField("recovered_at_ms"):
+            when = shown_time(partition.recovered_at_ms)
+            print(f"partition {partition.partition} lost its majority, and was recovered {when}:")
+            print("  acknowledged records from before may be missing")
+    if described.subscriptions:
+        print(f"subscriptions: {shown_name(', '.join(described.subscriptions))}")
+
+
+@command.command("alter")
+@click.argument("name", shell_complete=complete_topic)
+@click.option(
+    "--partitions",
+    type=int,
+    help="Add partitions until the topic has this many. They cannot be removed again.",
+)
+@_with_settings
+@reset_option
+@click.pass_context
+def alter(
+    ctx: click.Context, /, name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any
+) -> None:
+    """Change the settings of a topic, or add partitions."""
+    wanted = changes_given(pb.TopicConfig, more, given, reset)
+
+    async def work(client: Client) -> pb.AlterTopicResponse:
+        return await client.admin.alter_topic(name, reset=reset, **wanted)
+
+    altered = run(ctx, work, changes=True)
+    shown = _topic_dict(altered.topic)
+    if altered.HasField("operation_id"):
+        shown["operation_id"] = altered.operation_id
+    Output(settings_of(ctx).output).one(shown)
+    _warn_about_compaction(altered.topic.config, wanted)
+
+
+def _warn_about_compaction(config: pb.TopicConfig, changed: dict[str, Any]) -> None:
+    if changed.get("compaction") and (config.retention_ms or config.retention_bytes):
+        failures.warn(
+            "retention still deletes the latest record of a key. To keep every key, set"
+            " --retention 0 --retention-bytes 0"
+        )
+    if config.compaction and "partitions" in changed:
+        failures.warn(
+            "compaction works per partition. A key that moves to an added partition leaves its"
+            " last value behind, which a later tombstone does not remove"
+        )
+
+
+@command.command("delete")
+@click.argument("name", shell_complete=complete_topic)
+@yes_option
+@click.pass_context
+def delete(ctx: click.Context, name: str, yes: bool) -> None:
+    """Delete a topic with its records and subscriptions."""
+    confirm(yes, "deleting a topic", f"Delete topic {name} and all its records?")
+
+    run(ctx, lambda client: client.admin.delete_topic(name), changes=True)
+
+
+@command.command("purge")
+@click.argument("name", shell_complete=complete_topic)
+@click.option("--partition", type=click.IntRange(0), help="Delete only records of this partition.")
+@click.option(
+    "--before",
+    type=click.IntRange(0),
+    metavar="OFFSET",
+    help="Delete only records below this offset. Requires --partition. Default: all records.",
+)
+@yes_option
+@click.pass_context
+def purge(
+    ctx: click.Context, name: str, partition: int | None, before: int | None, yes: bool
+) -> None:
+    """Delete a topic's records but keep the topic.
+
+    This affects all readers and subscriptions. To skip records in one subscription only, use
+    `quorumq subscription purge`.
+    """
+    if before is not None and partition is None:
+        raise click.UsageError("--before needs --partition: each partition has offsets of its own")
+    confirm(yes, "deleting records", f"Delete records of topic {name}?")
+
+    async def work(client: Client) -> pb.DeleteRecordsResponse:
+        admin = client.admin
+        if partition is None:
+            return await admin.delete_records(name)
+        if before is None:
+            ends = await admin.list_offsets(name, {partition: "latest"}, include_uncommitted=True)
+            return await admin.delete_records(name, {partition: ends[partition].offset})
+        return await admin.delete_records(name, {partition: before})
+
+    deleted = run(ctx, work, changes=True)
+    shown = [{"partition": at.partition, "earliest_offset": at.offset} for at in deleted.earliest]
+    output = Output(settings_of(ctx).output)
+    if output.form == "table":
+        print(f"{deleted.deleted_records:,} records deleted")
+    output.items(shown, (("partition", "partition"), ("earliest", "earliest_offset")))
+
+
+def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:
+    pending = topic.pending_replication_factor
+    return {
+        "name": topic.name,
+        "topic_id": topic.topic_id,
+        **as_dict(topic.config),
+        **({"pending_replication_factor": pending} if pending else {}),
+        "hash_slots": topic.hash_slots,
+        "partition_epoch": topic.partition_epoch,
+        "created_at_ms": topic.created_at_ms,
+        "created": shown_time(topic.created_at_ms),
+    }
+
+
+def partition_dicts(described: pb.DescribeTopicResponse) -> list[dict[str, Any]]:
+    """For JSON, without the fields of which nothing is known."""
+    dicts = [as_dict(partition) for partition in described.partitions]
+    return [
+        {name: row[name] for name in row if "error" not in row or name in _KNOWN_WITHOUT_LEADER}
+        for row in dicts
+    ]
+
+
+def partition_row(partition: pb.PartitionDescription) -> list[str]:
+    """For the table, as _PARTITION_COLUMNS say."""
+    marks = []
+    for replica in partition.replicas:
+        learner = "~" if replica.role == pb.REPLICA_ROLE_LEARNER else ""
+        marks.append(f"{learner}{replica.node_id}{'*' if replica.in_sync else ''}")
+    numbers = (
+        f"{partition.earliest_offset:,}",
+        f"{partition.latest_offset:,}",
+        f"{partition.record_count:,}",
+        shown_bytes(partition.stored_bytes),
+        f"{partition.producer_count:,}",
+    )
+    is_known = not partition.HasField("error")
+    return [
+        str(partition.partition),
+        str(partition.leader.node_id) if partition.HasField("leader") else "-",
+        " ".join(marks),
+        *(number if is_known else "-" for number in numbers),
+        "-" if is_known else partition.error.message,
+    ]

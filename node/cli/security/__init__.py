@@ -1,0 +1,1 @@
+"""Implements the commands for users, rights, quotas, credentials and certificates."""

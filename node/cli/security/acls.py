@@ -1,0 +1,144 @@
+"""`quorumq acl`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_subscription, complete_topic, complete_user
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.output import Output, as_dict
+from node.cli.framework.session import options, run, settings_of
+from quorumq.security import ACTIONS, AclAction
+from quorumq.v1 import security_pb2 as pb
+
+_COLUMNS = (
+    ("principal", "principal"),
+    ("action", "action"),
+    ("resource", "resource"),
+    ("subscription", "subscription"),
+)
+
+_entry_parameters = options(
+    click.argument("principal", shell_complete=complete_user),
+    click.argument(
+        "actions", nargs=-1, required=True, type=click.Choice(list(ACTIONS)), metavar="ACTION..."
+    ),
+    click.option(
+        "--topic",
+        metavar="PATTERN",
+        shell_complete=complete_topic,
+        help="A topic, a prefix such as 'shop/orders.*', or '*/*' for all topics.",
+    ),
+    click.option("--namespace", help="All topics of this namespace."),
+    click.option(
+        "--subscription",
+        shell_complete=complete_subscription,
+        help="Only this subscription of the topics.",
+    ),
+    click.option(
+        "--consumer-group",
+        metavar="PATTERN",
+        help="A Kafka consumer group, or a prefix such as 'billing-*'.",
+    ),
+    click.option(
+        "--transactional-id",
+        metavar="PATTERN",
+        help="A transactional id, or a prefix such as 'billing-*'.",
+    ),
+    click.option("--cluster", is_flag=True, help="Nodes, users and quotas as well as all topics."),
+)
+
+
+@click.group("acl", cls=CommandGroup)
+def command() -> None:
+    """Grant, revoke and list access rights.
+
+    A principal is a user, oidc:SUBJECT or group:NAME. Whatever is not granted is denied.
+    """
+
+
+@command.command("grant")
+@_entry_parameters
+@click.pass_context
+def grant(
+    ctx: click.Context, /, principal: str, actions: tuple[AclAction, ...], **given: Any
+) -> None:
+    """Allow a principal some actions on a resource.
+
+    The main actions are produce, consume, describe and admin. produce and consume include describe,
+    and admin includes all other actions. read, create, delete, alter, alter_configs,
+    describe_configs and idempotent_write are the narrower operations of Kafka's ACLs.
+    """
+    on = _resource(**given)
+    added = run(ctx, lambda client: client.security.grant(principal, actions, **on), changes=True)
+    Output(settings_of(ctx).output).one({"added": added})
+
+
+@command.command("revoke")
+@_entry_parameters
+@click.pass_context
+def revoke(
+    ctx: click.Context, /, principal: str, actions: tuple[AclAction, ...], **given: Any
+) -> None:
+    """Remove the entries that `grant` added with the same arguments.
+
+    Streams that depended on them end. Broader entries, such as one for the namespace, still apply.
+    """
+    on = _resource(**given)
+    removed = run(
+        ctx, lambda client: client.security.revoke(principal, actions, **on), changes=True
+    )
+    if removed < len(set(actions)):
+        failures.warn(
+            f"{len(set(actions)) - removed} of the entries did not exist; see"
+            f" `quorumq acl list {principal}` for the rights that remain"
+        )
+    Output(settings_of(ctx).output).one({"removed": removed})
+
+
+@command.command("list")
+@click.argument("principal", default="", shell_complete=complete_user)
+@click.pass_context
+def list_entries(ctx: click.Context, principal: str) -> None:
+    """List the entries of one principal, or of all."""
+    entries = run(ctx, lambda client: client.security.list_acls(principal))
+    show_entries(Output(settings_of(ctx).output), entries)
+
+
+def show_entries(output: Output, entries: Iterable[pb.AclEntry]) -> None:
+    rows = [as_dict(entry) for entry in entries]
+    if output.form == "table":
+        for row in rows:
+            row["action"] = row["action"].lower()
+            row["resource"] = "cluster" if row["cluster"] else row["topic"]
+    output.items(rows, _COLUMNS)
+
+
+def _resource(
+    topic: str | None,
+    namespace: str | None,
+    subscription: str | None,
+    consumer_group: str | None,
+    transactional_id: str | None,
+    cluster: bool,
+) -> dict[str, Any]:
+    for kind, name in (("consumer-group", consumer_group), ("transactional-id", transactional_id)):
+        if name is not None:
+            if not name or cluster or {topic, namespace, subscription} != {None}:
+                raise click.UsageError(f"--{kind} takes a name, and excludes other resources")
+            topic = f"{kind}:{name}"
+    # An unset shell variable must not widen a grant.
+    if "" in (topic, namespace, subscription):
+        raise click.UsageError("--topic, --namespace and --subscription must not be empty")
+    if (topic is not None) + (namespace is not None) + cluster != 1:
+        raise click.UsageError("give exactly one of --topic, --namespace and --cluster")
+    if cluster and subscription:
+        raise click.UsageError("--subscription needs --topic or --namespace")
+    if namespace is not None and ("/" in namespace or "*" in namespace):
+        raise click.UsageError("--namespace takes a plain name; give patterns with --topic")
+    pattern = f"{namespace}/*" if namespace else topic or ""
+    return {"topic": pattern, "subscription": subscription or "", "cluster": cluster}

@@ -1,0 +1,111 @@
+"""`quorumq quota`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_user
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.numbers import ByteSize
+from node.cli.framework.output import Output, as_dict, shown_bytes
+from node.cli.framework.session import options, run, settings_of
+
+_COLUMNS = (
+    ("principal", "principal"),
+    ("namespace", "namespace"),
+    ("produce/s", "produce_bytes_per_s"),
+    ("consume/s", "consume_bytes_per_s"),
+    ("connections", "connections_max"),
+    ("partitions", "partitions"),
+    ("of", "partitions_max"),
+    ("stored", "stored_bytes"),
+    ("of", "stored_bytes_max"),
+)
+_SIZE = ByteSize(0, (1 << 63) - 1)
+_COUNT = click.IntRange(0, (1 << 32) - 1)
+
+_owner_options = options(
+    click.option(
+        "--principal",
+        default="",
+        shell_complete=complete_user,
+        help="A user, oidc:SUBJECT, or '*' for the defaults of all principals.",
+    ),
+    click.option("--namespace", default="", help="A namespace."),
+)
+
+
+@click.group("quota", cls=CommandGroup)
+def command() -> None:
+    """Limit principals and namespaces."""
+
+
+@command.command("set")
+@_owner_options
+@click.option(
+    "--produce-rate",
+    "produce_bytes_per_s",
+    type=_SIZE,
+    help="Bytes per second that a principal may send to each node, such as 10MB.",
+)
+@click.option(
+    "--consume-rate",
+    "consume_bytes_per_s",
+    type=_SIZE,
+    help="Bytes per second that a principal may receive from each node.",
+)
+@click.option(
+    "--connections",
+    "connections_max",
+    type=_COUNT,
+    help="Connections with calls in progress that a principal may have to each node.",
+)
+@click.option("--partitions", "partitions_max", type=_COUNT, help="Partitions of a namespace.")
+@click.option(
+    "--stored-bytes",
+    "stored_bytes_max",
+    type=_SIZE,
+    help="Stored bytes of a namespace, counting one replica.",
+)
+@click.pass_context
+def set_quota(ctx: click.Context, /, principal: str, namespace: str, **limits: int | None) -> None:
+    """Set limits. Limits that are not given keep their value, and 0 removes a limit."""
+    owner = _owner(principal, namespace)
+    if all(limit is None for limit in limits.values()):
+        raise click.UsageError("give at least one limit")
+    wanted: dict[str, Any] = {**owner, **limits}
+    quota = run(ctx, lambda client: client.security.set_quota(**wanted), changes=True)
+    output = Output(settings_of(ctx).output)
+    output.one(_for(output, as_dict(quota)))
+
+
+@command.command("remove")
+@_owner_options
+@click.pass_context
+def remove(ctx: click.Context, principal: str, namespace: str) -> None:
+    """Remove all limits of a principal or a namespace."""
+    owner = _owner(principal, namespace)
+    run(ctx, lambda client: client.security.remove_quota(**owner), changes=True)
+
+
+@command.command("list")
+@click.pass_context
+def list_quotas(ctx: click.Context) -> None:
+    """List the quotas, with the current use of namespaces."""
+    statuses = [as_dict(one) for one in run(ctx, lambda client: client.security.list_quotas())]
+    output = Output(settings_of(ctx).output)
+    output.items([_for(output, status.pop("quota") | status) for status in statuses], _COLUMNS)
+
+
+def _owner(principal: str, namespace: str) -> dict[str, str]:
+    if bool(principal) == bool(namespace):
+        raise click.UsageError("give either --principal or --namespace")
+    return {"principal": principal, "namespace": namespace}
+
+
+def _for(output: Output, row: dict[str, Any]) -> dict[str, Any]:
+    if output.form != "table":
+        return row
+    return {name: shown_bytes(value) if "bytes" in name else value for name, value in row.items()}

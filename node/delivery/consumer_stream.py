@@ -1,0 +1,254 @@
+"""Sends the responses of a Consume stream in order, with flow control, for queues and streams."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
+
+from node.base.rpc.call import Call, Send
+from node.base.rpc.errors import RequestRefused, bad_request, check_within, reason_of
+from node.delivery.deferred_answers import DeferredAnswers
+from node.store.metadata.partition_router import no_partition
+from node.store.metadata.topics.model import Subscription, Topic
+from node.v1 import consume_pb2 as own
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.errors_pb2 import Error
+
+HEARTBEAT_INTERVAL_MS_MAX = 15_000
+WINDOW_RECORDS_MAX, WINDOW_BYTES = 100_000, 64 << 20
+SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX = 5_000, 3_600_000
+_OUT_BYTES_MAX = 1 << 20  # of buffered deliveries
+_OUT_MESSAGES_MAX = 1_000  # other buffered messages
+_MERGED_MAX, _MERGED_BYTES_MAX = 64, 512  # Together they fit into the smallest message.
+
+
+class SessionRequest(NamedTuple):
+    """Holds a validated OpenSession. `consumer` describes the consumer to its leaders."""
+
+    opened: pb.OpenSession
+    topic: Topic
+    subscription: Subscription
+    consumer: own.OpenConsumer
+    partitions: list[int]
+
+
+class ConsumerStream:
+    """Buffers responses, and adds heartbeats and notices about the node and its `partitions`.
+
+    `count_error` receives the reason of each partition error. `hold_ms` is how long the consumer
+    keeps its records without a heartbeat. A Settled shares the message of the next delivery if both
+    fit into `attach_within_bytes`. With `merges_settled`, consecutive small ones share a message.
+    """
+
+    def __init__(
+        self,
+        call: Call | None,
+        write: Send[wire.ConsumeResponse],
+        *,
+        draining: asyncio.Event,
+        wall_ms: Callable[[], int],
+        count_error: Callable[[str], None],
+        hold_ms: int,
+        partitions: Sequence[int],
+        lacks_leader: Callable[[int], bool],
+        attach_within_bytes: int = 0,
+        merges_settled: bool = False,
+    ) -> None:
+        self._merges_settled = merges_settled
+        self._attach_within_bytes = attach_within_bytes
+        self._call = call
+        self._write = write
+        self._draining = draining
+        self._wall_ms = wall_ms
+        self._count_error = count_error
+        # Half of a lease may be over when this node is lost, and the consumer notices that after
+        # two intervals. The last sixth is for going to another node.
+        self._interval_ms = min(
+            max(hold_ms, SESSION_TIMEOUT_MS_MIN) // 6, HEARTBEAT_INTERVAL_MS_MAX
+        )
+        self._partitions = partitions
+        self._lacks_leader = lacks_leader
+        self._failing: dict[int, bool] = {}  # partitions with an error; True for a warning
+        self._out: deque[wire.ConsumeResponse] = deque()
+        self._out_bytes = self._out_messages = 0
+        self._refused: RequestRefused | None = None
+        self._is_closing = self._has_ended = False
+        self._woken = asyncio.Event()
+        self._written = asyncio.Event()
+        self._is_silent = True
+        self.answers = DeferredAnswers(self._send_settled)
+
+    @property
+    def call(self) -> Call:
+        assert self._call is not None, "a shared session has no caller"
+        return self._call
+
+    @property
+    def attaches_settled(self) -> bool:
+        return self._attach_within_bytes > 0
+
+    def send(self, **event: Any) -> None:
+        response = wire.ConsumeResponse(**event)
+        if self._out and "delivery" in event and self._out[-1].HasField("settled"):
+            limit = self._attach_within_bytes
+            is_single = limit and not self._out[-1].more_settled
+            if is_single and self._out[-1].ByteSize() + response.ByteSize() <= limit:
+                self._count(self._out[-1], -1)
+                response.attached_settled.CopyFrom(self._out.pop().settled)
+        self._count(response, 1)
+        self._out.append(response)
+        self._woken.set()
+
+    def _send_settled(self, settled: pb.Settled) -> None:
+        last = self._out[-1] if self._merges_settled and self._out else None
+        if (
+            last is not None
+            and last.HasField("settled")
+            and len(last.more_settled) < _MERGED_MAX
+            and max(last.settled.ByteSize(), settled.ByteSize()) <= _MERGED_BYTES_MAX
+        ):
+            last.more_settled.append(settled)
+        else:
+            self.send(settled=settled)
+
+    def send_opened(self, consumer: own.OpenConsumer, *, topic_id: str, node_id: int) -> None:
+        self.send(
+            opened=pb.Opened(
+                session_id=consumer.session_id,
+                topic_id=topic_id,
+                subscription_id=consumer.subscription_id,
+                session_timeout_ms=consumer.session_timeout_ms,
+                node_id=node_id,
+                heartbeat_interval_ms=self._interval_ms,
+                sent_at_ms=self._wall_ms(),
+            )
+        )
+
+    def send_status(self, partition: int, error: Error | None = None) -> None:
+        """Reports a partition's error, or without one that it has recovered."""
+        if error is None:
+            self._failing.pop(partition, None)
+        else:
+            self._count_error(reason_of(error))
+            self._failing[partition] = False
+        self.send(status=wire.PartitionStatus(partition=partition, error=error))
+
+    async def until_deliveries_drain(self) -> None:
+        """Returns when the connection can accept more records."""
+        while self._out_bytes > _OUT_BYTES_MAX:
+            self._written.clear()
+            await self._written.wait()
+
+    async def until_responses_drain(self) -> None:
+        """Returns when the consumer has read most responses. This blocks one that never reads."""
+        while self._out_messages > _OUT_MESSAGES_MAX:
+            self._written.clear()
+            await self._written.wait()
+
+    def _count(self, response: wire.ConsumeResponse, times: int) -> None:
+        size = len(response.delivery.batch)
+        self._out_bytes += times * size
+        self._out_messages += 0 if size else times
+
+    # --- ending, heartbeats and writing ----------------------------------------------------------
+
+    def refuse(self, refused: RequestRefused) -> None:
+        """Ends the stream with the first such error, after the buffered responses."""
+        self.answers.stop()
+        if not self._is_closing:
+            self._refused = self._refused or refused
+            self._woken.set()
+
+    def close(self) -> None:
+        """Ignores further errors, because the consumer is closing its session."""
+        self.answers.stop()
+        self._is_closing = True
+
+    def end(self) -> None:
+        """Ends the stream without an error, after the buffered responses."""
+        self.answers.stop()
+        self._has_ended = True
+        self._woken.set()
+
+    async def follow_draining(self) -> None:
+        await self._draining.wait()
+        self.send(go_away=wire.GoAway(grace_ms=0))
+        text = "the node is shutting down: consume through another one"
+        self.refuse(RequestRefused("NODE_DRAINING", text))
+
+    async def send_heartbeats(self) -> None:
+        """Ensures that the consumer receives a message in every heartbeat interval."""
+        was_leaderless = False
+        while True:
+            self._is_silent = True
+            await asyncio.sleep(self._interval_ms / 2000)
+            is_leaderless = all(map(self._lacks_leader, self._partitions))
+            if (
+                was_leaderless and is_leaderless
+            ):  # Two checks in a row rule out an ordinary election.
+                self._warn_leaderless()
+            was_leaderless = is_leaderless
+            self._withdraw_warnings()
+            if self._is_silent and not self._out:
+                self.send(heartbeat=wire.Heartbeat(sent_at_ms=self._wall_ms()))
+
+    def _warn_leaderless(self) -> None:
+        """Warns that this node may be cut off while leaders time the consumer out. Requests that
+        wait for a leader would fail too late for it to move to another node."""
+        text = "this node knows no leader of the partition, and may be cut off: try another node"
+        error = RequestRefused("NO_LEADER", text).error
+        for partition in self._partitions:
+            if partition not in self._failing:
+                self.send_status(partition, error)
+                self._failing[partition] = True
+
+    def _withdraw_warnings(self) -> None:
+        """Withdraws those warnings. The session withdraws the errors that it has sent itself."""
+        for partition, is_warning in list(self._failing.items()):
+            if is_warning and not self._lacks_leader(partition):
+                self.send_status(partition)
+
+    async def write_all(self) -> None:
+        """Returns when the stream ends, or raises the error that ends it."""
+        while True:
+            while self._out:
+                response = self._out.popleft()
+                self._count(response, -1)
+                self._written.set()
+                self._is_silent = False
+                await self._write(response)
+            if self._refused is not None:
+                raise self._refused
+            if self._has_ended:
+                return
+            self._woken.clear()
+            await self._woken.wait()
+
+
+def unexpected(command: str | None) -> RequestRefused:
+    """Returns the error for a command that is not allowed on an open stream."""
+    if command == "open":
+        return bad_request("open", "comes first, and only once")
+    return bad_request("command", "is missing, or of a newer version than this node's")
+
+
+def checked_window(records: int, field: str = "window_records") -> int:
+    if records > WINDOW_RECORDS_MAX:
+        raise bad_request(field, f"{records} is above {WINDOW_RECORDS_MAX}")
+    return records
+
+
+def check_session_timeout(field: str, timeout_ms: int) -> None:
+    check_within(field, timeout_ms, SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX)
+
+
+def requested_partitions(named: Iterable[int], topic: Topic) -> list[int]:
+    """Returns the named partitions without repeats, by default all. Raises RequestRefused."""
+    wanted = list(dict.fromkeys(named))
+    for partition in wanted:
+        if partition >= topic.partitions:
+            raise no_partition(topic, partition)
+    return wanted or list(range(topic.partitions))

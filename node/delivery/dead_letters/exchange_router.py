@@ -1,0 +1,364 @@
+"""Sends dead letters through an exchange: those of replicated queues, and those from memory."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from weakref import WeakValueDictionary
+
+from cluster import features
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.counters import NodeCounters
+from node.base.records.deaths import add_death, cycle_queues
+from node.base.records.delay_header import delayed_copy
+from node.base.records.headers import remove_headers
+from node.base.records.ingest import RESERVED_PREFIX
+from node.base.records.origin import exchange_field, exchange_of, remove_exchange
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all, ask_each
+from node.delivery.dead_letters.letters import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    batch_of,
+    retry_after_s,
+)
+from node.delivery.dead_letters.routes import (
+    Exchanges,
+    LetterCopy,
+    RoutedLetter,
+    RoutePlan,
+    RoutePlanner,
+    split_by_partition,
+)
+from node.delivery.dead_letters.storing import LetterStore, TargetPartition
+from node.delivery.queue.scheduling.budget import BYTES_PER_US, RECORD_US
+from node.log.produce.fan_out_window import FanOutWindow, is_wide
+from node.partition.commands import DeadLetterOrigin
+from node.partition.offset_bits import offsets_of
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
+from quorumq.v1.records_pb2 import Record
+
+logger = logging.getLogger(__name__)
+
+PENDING_BYTES_MAX = 32 << 20
+_RECORD_OVERHEAD_BYTES = 512
+_MEMORY_ATTEMPTS_MAX = 12  # They take about a minute, longer than an election or a backup's hold.
+_BATCH_US = 300  # to send and store a batch, without its records
+# The queue is full, or can never store the record. An operator can remove any other obstacle.
+_FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})
+
+
+def dead_letter(
+    record: Record, queue: str, reason: DeathReason, origin: DeathOrigin, routing_key: str | None
+) -> RoutedLetter:
+    """Turns the record into the message that the dead-letter exchange routes."""
+    origin.exchange, origin.routing_key = exchange_of(record), record.subject
+    death = Death(
+        queue=queue,
+        reason=reason,
+        first_at_ms=origin.at_ms,
+        exchange=origin.exchange,
+        routing_keys=[record.subject],
+    )
+    history = add_death(record, death, origin)
+    # A record from a dead-letter topic has such headers.
+    remove_headers(record, lambda name: name.startswith(RESERVED_PREFIX))
+    remove_exchange(record)
+    if routing_key is not None:
+        record.subject = routing_key
+    record.dedup_id = ""  # The next queue would take a returning message for a repeat.
+    return RoutedLetter(record, frozenset(cycle_queues(history)), reason == DEATH_REASON_EXPIRED)
+
+
+@dataclass(eq=False)
+class _HeldLetters:
+    """Lists the letters of one origin that are not stored yet, in the order of their callers."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    waiting: dict[object, RoutedLetter] = field(default_factory=dict)
+
+    def next_batch(self) -> dict[object, RoutedLetter]:
+        batch, size = dict[object, RoutedLetter](), 0
+        for key, letter in islice(self.waiting.items(), BATCH_RECORDS):
+            size += letter.record.ByteSize()
+            if batch and size > BATCH_BYTES:
+                break
+            batch[key] = letter
+        return batch
+
+
+class DeadLetterRouter:
+    """Serves all queues of a node.
+
+    `names_of` returns the namespace and the name of the queue that has a subscription id.
+    """
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        store: LetterStore,
+        exchanges: Exchanges,
+        *,
+        names_of: Callable[[str], tuple[str, str] | None],
+        tasks: TaskGroup,
+        wall_ms: Callable[[], int],
+        counters: NodeCounters,
+        window: FanOutWindow,
+    ) -> None:
+        self._window = window
+        self.names_of = names_of
+        self._router = router
+        self._store = store
+        self._exchanges = exchanges
+        self._tasks = tasks
+        self._wall_ms = wall_ms
+        self._counters = counters
+        self._turn = asyncio.Lock()
+        # By namespace and exchange, so that a slow exchange delays no other.
+        self._pending: dict[tuple[str, str], deque[tuple[RoutedLetter, int]]] = {}
+        self._pending_bytes = 0
+        self._is_full = False
+        # Numbers start again with each process, which therefore is an origin of its own.
+        self._process = f"memory of node {router.node_id} since {wall_ms()}"
+        self._next_number = 1
+        self._held_turns: WeakValueDictionary[str, _HeldLetters] = WeakValueDictionary()
+
+    async def spend(self, cost_us: int) -> None:
+        """Waits until the node's work budget allows this much."""
+        # Concurrent senders take turns, or they would all resume in the same iteration.
+        async with self._turn:
+            await self._exchanges.pace(cost_us)
+
+    async def route(
+        self,
+        namespace: str,
+        exchange: str,
+        origin: DeadLetterOrigin,
+        letters: Sequence[RoutedLetter],
+        *,
+        uses_publisher: bool,
+        is_upgraded: bool,
+    ) -> None:
+        """Returns when every destination has the letters, whose numbers begin at the origin's.
+
+        A letter is dropped if it has no route or a queue is full. Raises RequestRefused if the call
+        should be repeated. For the last two arguments, see RoutePlanner.
+        """
+        planner = RoutePlanner(
+            self._router.catalog, namespace, uses_publisher=uses_publisher, is_upgraded=is_upgraded
+        )
+        plan = await planner.plan(self._exchanges, exchange, letters)
+        records = [letter.record.SerializeToString() for letter in letters]
+        lost = await self._store_all(exchange, origin, letters, records, plan)
+        # A queue in memory cannot recognize a repeat, so it is served when the others are done.
+        lost += await self._copy_all(namespace, exchange, letters, records, plan)
+        unroutable = len(letters) - plan.routed.bit_count()
+        self._counters.routed_messages += plan.routed.bit_count() - len(plan.copied)
+        self._counters.unroutable_messages += unroutable
+        self._counters.lost_dead_letters += lost + unroutable
+        parked = offsets_of(0, plan.routed & ~plan.retried)
+        self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in parked)
+
+    async def _store_all(
+        self,
+        exchange: str,
+        origin: DeadLetterOrigin,
+        letters: Sequence[RoutedLetter],
+        records: Sequence[bytes],
+        plan: RoutePlan,
+    ) -> int:
+        """Stores one batch in each partition, and returns how many copies were refused."""
+        shares: dict[TargetPartition, int] = {}
+        prompt: dict[TargetPartition, int] = {}
+        for (topic_id, addressee), bits in plan.topics.items():
+            if (topic := self._router.catalog.topic_by_id(topic_id)) is not None:
+                new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
+                parts = split_by_partition(topic, addressee, letters, new, origin.partition)
+                shares |= parts
+                prompt |= dict.fromkeys(parts, plan.prompt.get((topic_id, addressee), 0))
+                await self.spend(RECORD_US * (new.bit_count() if topic.partitions > 1 else 1))
+        header, latest = exchange_field(exchange), ((0, 0), b"")
+        is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records)))
+
+        async def store(target: TargetPartition) -> int:
+            nonlocal latest  # The queues of a fanout share one batch.
+            bits = shares[target]
+            if latest[0] != (bits, delayed := bits & ~prompt[target]):
+                copies = [
+                    (delayed_copy(records[n]) if delayed >> n & 1 else records[n]) + header
+                    for n in offsets_of(0, bits)
+                ]
+                latest = (bits, delayed), batch_of(copies)
+            batch = latest[1]
+            await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
+            place = self._window.passing(exchange, target.group_id, len(batch))
+            async with place if is_paced else nullcontext():
+                response = await self._store.store(target, replace(origin, bits=bits), batch)
+            return response.refused_records
+
+        targets, refused = [target for target, bits in shares.items() if bits], 0
+        for target, answer in zip(targets, await ask_all(targets, store), strict=True):
+            if not isinstance(answer, RequestRefused):
+                refused += answer
+            elif not self._router.is_deleted(target.group_id):
+                raise answer
+        return refused
+
+    async def _stored_before_growth(
+        self, topic: Topic, addressee: str, origin: DeadLetterOrigin, bits: int
+    ) -> int:
+        """Returns the letters that the topic has already, since an earlier attempt may have placed
+        them by an earlier slot map. The fences of a growth refuse any that are still under way."""
+        if not topic.growths:
+            return 0
+
+        async def ask(group_id: int) -> int:
+            target = TargetPartition(group_id, addressee=addressee)
+            return await self._store.stored(target, replace(origin, bits=bits))
+
+        stored, older = 0, len(topic.growths[-1].boundary_offsets)
+        for answer in await ask_each(topic.group_ids[:older], ask):
+            stored |= answer
+        return stored
+
+    async def _copy_all(
+        self,
+        namespace: str,
+        exchange: str,
+        letters: Sequence[RoutedLetter],
+        records: Sequence[bytes],
+        plan: RoutePlan,
+    ) -> int:
+        """Passes copies to the publisher, and returns how many were refused for good."""
+        copies = [
+            LetterCopy(records[place], queues, bool(letters[place].record.dedup_id))
+            for place, queues in sorted(plan.copied.items())
+        ]
+        if not copies:
+            return 0
+        outcomes = await self._exchanges.copy_letters(namespace, exchange, copies)
+        refusals = [refused for refused in outcomes if refused is not None]
+        for refused in refusals:
+            if refused.error.retriable or refused.reason not in _FINAL:
+                raise refused
+        if unexpected := [refused for refused in refusals if refused.reason != "QUOTA"]:
+            text = "exchange %r of namespace %s dropped %d dead letters: %s"
+            logger.warning(text, exchange, namespace, len(unexpected), unexpected[0])
+        return len(refusals)
+
+    @property
+    def has_room(self) -> bool:
+        """Returns whether `submit` accepts a record of any size."""
+        return self._pending_bytes < PENDING_BYTES_MAX // 4
+
+    def submit(
+        self,
+        namespace: str,
+        queue: str,
+        records: Sequence[Record],
+        reason: DeathReason,
+        *,
+        exchange: str,
+        routing_key: str | None,
+    ) -> None:
+        """Routes records that no partition stores, in order. A crash loses them.
+
+        The records are not modified. Those beyond PENDING_BYTES_MAX are dropped.
+        """
+        if (pending := self._pending.get((namespace, exchange))) is None:
+            try:
+                self._tasks.start(self._route_pending(namespace, exchange), name="dead letters")
+            except TaskGroupClosing:
+                return
+            pending = self._pending[namespace, exchange] = deque()
+        origin = DeathOrigin(at_ms=self._wall_ms())
+        for place, record in enumerate(records):
+            data = record.SerializeToString()
+            size = len(data) + _RECORD_OVERHEAD_BYTES
+            if self._pending_bytes + size > PENDING_BYTES_MAX:
+                if not self._is_full:
+                    logger.warning("dead letters of queue %r are dropped: too many wait", queue)
+                self._is_full = True
+                self._counters.lost_dead_letters += len(records) - place
+                return
+            self._pending_bytes += size
+            letter = dead_letter(Record.FromString(data), queue, reason, origin, routing_key)
+            pending.append((letter, size))
+
+    async def route_held(
+        self, namespace: str, exchange: str, source_id: str, letter: RoutedLetter
+    ) -> None:
+        """Routes a record that a consumer on this node still holds, for a queue that would drop it.
+
+        `source_id` is the id of its topic, if it has one. Raises RequestRefused.
+        """
+        # A partition takes a number for a repeat once it has stored a higher one of that origin.
+        source = f"{source_id} held in {namespace} for {exchange} in the {self._process}"
+        held, key = self._held_turns.setdefault(source, _HeldLetters()), object()
+        held.waiting[key] = letter
+        try:
+            async with held.turn:
+                while key in held.waiting:
+                    batch = held.next_batch()
+                    await self._route_numbered(namespace, exchange, source, list(batch.values()))
+                    for stored in batch:
+                        held.waiting.pop(stored, None)
+        finally:
+            held.waiting.pop(key, None)
+
+    async def _route_pending(self, namespace: str, exchange: str) -> None:
+        pending = self._pending[namespace, exchange]
+        while pending:
+            letters, size, held = list[RoutedLetter](), 0, 0
+            while pending and len(letters) < BATCH_RECORDS:
+                letter, letter_bytes = pending[0]
+                size += letter_bytes - _RECORD_OVERHEAD_BYTES
+                if letters and size > BATCH_BYTES:
+                    break
+                letters.append(letter)
+                held += pending.popleft()[1]
+            await self._route_from_memory(namespace, exchange, letters)
+            self._pending_bytes -= held
+        del self._pending[namespace, exchange]
+        self._is_full &= self._pending_bytes > 0
+
+    async def _route_from_memory(
+        self, namespace: str, exchange: str, letters: Sequence[RoutedLetter]
+    ) -> None:
+        try:
+            source = f"{self._process} to {exchange}"
+            await self._route_numbered(namespace, exchange, source, letters)
+        except RequestRefused as refused:
+            self._counters.lost_dead_letters += len(letters)
+            logger.warning("dead letters for exchange %r may be lost: %s", exchange, refused)
+
+    async def _route_numbered(
+        self, namespace: str, exchange: str, source: str, letters: Sequence[RoutedLetter]
+    ) -> None:
+        """Makes several attempts, and raises the refusal of the last."""
+        origin = DeadLetterOrigin(source, 0, "", self._next_number)
+        self._next_number += len(letters)
+        is_upgraded = self._router.catalog.counters.machine_version >= features.ROUTED_LETTERS
+        for attempt in range(1, _MEMORY_ATTEMPTS_MAX + 1):
+            try:
+                return await self.route(
+                    namespace,
+                    exchange,
+                    origin,
+                    letters,
+                    uses_publisher=not is_upgraded,
+                    is_upgraded=is_upgraded,
+                )
+            except RequestRefused:
+                # Without an origin, a repeat would be stored again.
+                if not is_upgraded or attempt == _MEMORY_ATTEMPTS_MAX:
+                    raise
+            await asyncio.sleep(retry_after_s(attempt))
+        return None

@@ -1,0 +1,286 @@
+"""Moves the records that a queue has given up to its dead-letter topic or through its exchange.
+
+The source's log gives each dead letter a number before anything else happens. The leader then reads
+a batch, resolves its destinations, stores it in each of them, and settles it. A destination
+remembers the numbers of each source, so any leader can continue and a repeat is not stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from cluster import features
+from cluster.interfaces import CorruptEntry, CorruptRow
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.records.batches import records_of
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
+from node.delivery.dead_letters.letters import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    batch_of,
+    encoded,
+    numbered_by,
+    retry_after_s,
+    without_oldest_deaths,
+)
+from node.delivery.dead_letters.storing import LetterStore, TargetPartition
+from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
+from node.partition.offset_bits import runs
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import DeadLetters, FailedAttempt
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import StoredBatch
+from node.store.storage.disk_watch import DiskRoom
+from quorumq.v1 import queues_pb2
+from quorumq.v1.records_pb2 import Record
+
+logger = logging.getLogger(__name__)
+
+_BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for one batch of dead letters
+_RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
+_DEATH_US, _DEATHS_PER_STEP = 25, 50  # to add a death to a record
+_ASK_S = 10.0
+_REJECTED = "rejected"  # the reason that protocol adapters give
+
+
+class _GivenUp(NamedTuple):
+    """Holds a dead letter as its source partition stores it."""
+
+    row: DeadLetters
+    offset: int
+    data: bytes
+
+
+class DeadLetterMover:
+    """Runs a task for each queue that this node leads and that has dead letters."""
+
+    exchanges: DeadLetterRouter  # The composition root sets this.
+
+    def __init__(
+        self, router: PartitionRouter, tasks: TaskGroup, disk: DiskRoom, counters: NodeCounters
+    ) -> None:
+        self._counters = counters
+        self._router = router
+        self._tasks = tasks
+        self._moving: dict[QueueLeader, None] = {}
+        self.store = LetterStore(router, disk)
+
+    def move(self, local: LocalReplica, leader: QueueLeader) -> None:
+        """Starts moving the queue's dead letters, until none are left or its leader ends."""
+        if leader not in self._moving:
+            self._moving[leader] = None
+            name = f"dead letters of {leader.queue.subscription_id}"
+            self._tasks.start(self._move_all(local, leader), name=name)
+
+    async def _move_all(self, local: LocalReplica, leader: QueueLeader) -> None:
+        failures = 0
+        try:
+            while leader.queue.dead_letters and not leader.has_ended:
+                try:
+                    if below := await self._move_batch(local, leader):
+                        await leader.dead_letters.record_moved(below)
+                    failures = 0
+                except (CorruptRow, CorruptEntry) as error:
+                    await self._router.repair(local, error)
+                    failures += 1
+                except RequestRefused as refused:
+                    if not failures:
+                        logger.warning(
+                            "group %d: dead letters of subscription %s wait: %s",
+                            local.group_id,
+                            leader.queue.subscription_id,
+                            refused,
+                        )
+                    failures += 1
+                if failures:
+                    await asyncio.sleep(retry_after_s(failures))
+        finally:
+            del self._moving[leader]
+
+    async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> int:
+        """Moves one batch. Returns the number below which all are stored now, or 0 if there are
+        none. Raises RequestRefused."""
+        settings, queue, target = leader.settings(), leader.queue, None
+        is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
+        if settings.dead_letter_topic and not is_routed:
+            target = await self._router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
+        # The row is read after the lookup, during which its records may have been trimmed.
+        row = next(iter(queue.dead_letters.values()), None)
+        if row is None:
+            return 0
+        if target is None and not is_routed:
+            below = min(queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
+            self._counters.plain_dead_letters += below - row.first_number
+            return below  # discard
+        source = self._router.catalog.topic(local.topic)
+        if source is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
+        topic_id = numbered_by(self._router, local, source)
+        origin = DeadLetterOrigin(
+            topic_id, local.partition, queue.subscription_id, row.first_number
+        )
+        batch = _next_batch(local, queue)
+        if target is None:
+            return await self._through_exchange(local, leader, source, origin, batch)
+        # A repeat is recognized only by the same partition, so added ones are not used.
+        partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
+        records = self._with_headers(leader, source, local, batch)
+        below = (await self.store.store(partition, origin, batch_of(records))).next_number
+        self._counters.plain_dead_letters += max(0, below - origin.number)
+        return below
+
+    async def _through_exchange(
+        self,
+        local: LocalReplica,
+        leader: QueueLeader,
+        source: Topic,
+        origin: DeadLetterOrigin,
+        batch: Sequence[_GivenUp],
+    ) -> int:
+        settings, machine = leader.settings(), local.store.machine
+        rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
+        subscription = self._router.catalog.subscription_by_id(origin.subscription_id)
+        if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
+        self._check_restored(names[0], source)
+        is_upgraded = machine.machine_version >= features.ROUTED_LETTERS
+        unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
+        letters = []
+        for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
+            record, reason = Record.FromString(data), _death_reason(row, settings)
+            is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and row.reason != _REJECTED
+            place = queues_pb2.DeathOrigin(
+                topic=source.name,
+                subscription=subscription.name,
+                partition=local.partition,
+                offset=offset,
+                failed_attempts=row.history.failed_attempts,
+                at_ms=row.given_up_at_ms,
+                reason=row.reason if is_explained else "",
+            )
+            key = rules.dead_letter_routing_key
+            letters.append(dead_letter(record, names[1], reason, place, key))
+            if unnumbered:  # Earlier releases give a letter the same id.
+                record.dedup_id = (
+                    f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}/{number}"
+                )
+            if len(letters) % _DEATHS_PER_STEP == 0:
+                await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
+        await self.exchanges.route(
+            names[0],
+            rules.dead_letter_exchange,
+            origin,
+            letters,
+            uses_publisher=unnumbered > 0,
+            is_upgraded=is_upgraded,
+        )
+        return origin.number + len(letters)
+
+    def _check_restored(self, namespace: str, source: Topic) -> None:
+        """A restore reveals its topics one by one, and a hidden queue is on no route."""
+        for other in self._router.catalog.topics_in(namespace) if source.restored_by else ():
+            if other.is_hidden and _restore_of(other) == _restore_of(source):
+                raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
+
+    def _with_headers(
+        self, leader: QueueLeader, source: Topic, local: LocalReplica, batch: Sequence[_GivenUp]
+    ) -> list[bytes]:
+        """Returns as many records as one command holds, as the dead-letter topic stores them."""
+        found: list[bytes] = []
+        size, last_row, common = 0, None, b""
+        for row, offset, data in batch:
+            if row is not last_row:
+                last_row, common = row, self._headers(leader, source, local, row) + row.headers
+            record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
+            size += len(record)
+            if found and size > BATCH_BYTES:
+                break
+            found.append(record)
+        return found
+
+    def _headers(
+        self, leader: QueueLeader, source: Topic, local: LocalReplica, row: DeadLetters
+    ) -> bytes:
+        """Returns the headers that all records of the row share."""
+        subscription = self._router.catalog.subscription_by_id(leader.queue.subscription_id)
+        return encoded(
+            [
+                ("reason", row.reason),
+                ("topic", source.name),
+                ("partition", local.partition),
+                ("subscription", "" if subscription is None else subscription.name),
+                ("attempts", row.history.failed_attempts),
+                ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
+                ("last-at-ms", row.given_up_at_ms),
+                *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
+            ]
+        )
+
+
+def _restore_of(topic: Topic) -> str:
+    """Returns the topic's restore mark without its last word, which is its original id."""
+    return topic.restored_by.rpartition(" ")[0]
+
+
+def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:
+    if row.reason == EXPIRED:
+        return queues_pb2.DEATH_REASON_EXPIRED
+    if row.reason == MAXLEN:
+        return queues_pb2.DEATH_REASON_MAXLEN
+    if row.reason != _REJECTED and 0 < settings.failed_attempts_max <= row.history.failed_attempts:
+        return queues_pb2.DEATH_REASON_DELIVERY_LIMIT
+    return queues_pb2.DEATH_REASON_REJECTED
+
+
+def _attempt_text(attempt: FailedAttempt) -> str:
+    at = datetime.fromtimestamp(attempt.at_ms / 1000, tz=UTC)
+    return f"{at.isoformat(timespec='milliseconds').replace('+00:00', 'Z')} {attempt.reason}"
+
+
+def _next_batch(local: LocalReplica, queue: Queue) -> list[_GivenUp]:
+    """Returns the dead letters with the next numbers. Raises CorruptRow, CorruptEntry."""
+    found: list[_GivenUp] = []
+    size = 0
+    for given_up in _stored_records(local, queue):
+        size += len(given_up.data)
+        if found and (size > BATCH_BYTES or len(found) == BATCH_RECORDS):
+            break
+        found.append(given_up)
+    return found
+
+
+def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[_GivenUp]:
+    """Yields the dead letters with the next numbers, each with its row and offset, until it has
+    read enough. Raises CorruptRow, CorruptEntry."""
+    batch_count = read_bytes = 0
+    stored: StoredBatch | None = None
+    bodies: Sequence[bytes] = ()
+    next_number = next(iter(queue.dead_letters.values())).first_number
+    for row in queue.dead_letters.values():
+        if row.first_number != next_number:
+            break  # The rows between are gone, and a command needs consecutive numbers.
+        next_number += row.bits.bit_count()
+        for first, last in runs(row.base_offset, row.bits):
+            for offset in range(first, last + 1):
+                # Records that expired together may lie in several batches.
+                if stored is None or not 0 <= offset - stored.row.base_offset < len(bodies):
+                    if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
+                        return
+                    (stored,) = local.store.read(offset, bytes_max=0)
+                    bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+                    batch_count += 1
+                    read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
+                yield _GivenUp(row, offset, bodies[offset - stored.row.base_offset])

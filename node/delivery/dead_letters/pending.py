@@ -1,0 +1,129 @@
+"""Decides which records of a dead-letter topic still await an operator."""
+
+from __future__ import annotations
+
+from node.delivery.dead_letters.targets import named_subscriptions
+from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
+from node.partition.offset_bits import bits_at, run_bits
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import within
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.subscription_settings import queue_settings
+from node.store.replica.local import LocalReplica
+from quorumq.v1.messaging_pb2 import StartPosition
+
+_UNION_BITS_MAX = 200_000  # Offsets times queues. Statistics count every partition periodically.
+
+
+class PendingLetters:
+    """Tells which records of a partition have neither been redriven nor settled.
+
+    The queue that is named by `subscription` decides what is settled. The default is the topic's
+    named queues, or else its queue subscriptions that have no filter. A record is pending while one
+    of these has not settled it, if it precedes the start of all of them, or if there are none.
+    A purge passes `with_settled`, so that only a named `subscription` limits it.
+    The constructor and `count` raise CorruptRow.
+    """
+
+    def __init__(
+        self,
+        catalog: TopicCatalog,
+        local: LocalReplica,
+        subscription: str = "",
+        *,
+        with_settled: bool = False,
+    ) -> None:
+        self._machine = machine = local.store.machine
+        self._queues: list[Queue] = []
+        self._first_offset = 0  # No queue was responsible for the records below it.
+        if subscription:
+            row = catalog.subscription_by_name(local.topic, subscription)
+            queue = None if row is None else machine.queues.get(row.subscription_id)
+            self._queues = [] if queue is None else [queue]
+        elif with_settled:
+            self._first_offset = machine.stable_offset
+        elif (topic := catalog.topic(local.topic)) is not None:
+            starts = []
+            for row in _deciding_subscriptions(catalog, topic):
+                if (queue := machine.queues.get(row.subscription_id)) is not None:
+                    self._queues.append(queue)
+                    starts.append(_start_of(local, topic, row, queue))
+            self._first_offset = min(starts, default=machine.stable_offset)
+
+    def among(self, first: int, count: int) -> int:
+        """Returns the pending records of `count` offsets from `first` on, a bit each."""
+        machine = self._machine
+        bits = machine.stored_bits(first, count) & machine.redrives.present(first, count)
+        pending = run_bits(0, min(count, max(0, self._first_offset - first)))
+        for queue in self._queues:
+            pending |= _unsettled(queue, first, count)
+        return bits & pending
+
+    def next_candidate(self, offset: int) -> int:
+        """Skips the records from `offset` on that all queues have settled."""
+        if offset < self._first_offset or not self._queues:
+            return offset
+        return max(offset, min(queue.settled.floor for queue in self._queues))
+
+    def count(self) -> int:
+        """Counts without reading records. If the backlogs of several queues are too long to be
+        merged cheaply, it takes the largest."""
+        machine = self._machine
+        early = machine.count_records(0, self._first_offset)
+        if early and machine.redrives.is_used:
+            departed, end = machine.redrives.departed, self._first_offset
+            early -= departed.count(machine.first_offset, end)
+            early += sum(departed.count(*hole[:2]) for hole in machine.holes if hole[1] <= end)
+        if len(self._queues) > 1 and not machine.origins.is_empty:  # It may hold dead letters.
+            first = self.next_candidate(max(self._first_offset, machine.first_offset))
+            span = max(0, machine.stable_offset - first)
+            if span * len(self._queues) <= _UNION_BITS_MAX:
+                return max(0, early) + (span and self.among(first, span).bit_count())
+        counts = (queue.pending_records(machine.stable_offset) for queue in self._queues)
+        return max(0, early) + max(counts, default=0)
+
+
+def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
+    return named_subscriptions(catalog, topic) or [
+        row
+        for row in catalog.queues_of(topic.number)
+        if not (settings := queue_settings(row.settings)).filter and not settings.subject_filter
+    ]
+
+
+def _start_of(local: LocalReplica, topic: Topic, row: Subscription, queue: Queue) -> int:
+    """Returns the first offset that the subscription has received."""
+    start = StartPosition.FromString(row.start)
+    if start.HasField("time_ms"):
+        return _offset_at(local, min(start.time_ms, row.created_at_ms), queue)
+    if start.HasField("earliest") or topic.was_added_after(local.partition, row):
+        return 0
+    if start.HasField("offset"):
+        return start.offset
+    if queue.number >= RESTORED_QUEUE_NUMBER_MIN:
+        return 0  # An earlier release has restored it, and has not kept the time of its start.
+    return _offset_at(local, row.created_at_ms, queue)
+
+
+def _offset_at(local: LocalReplica, time_ms: int, queue: Queue) -> int:
+    """A time from before a correction may be later than records appended since the opening."""
+    store = local.store
+    offset = store.offset_appended_at(time_ms)
+    if store.machine.time_corrections:
+        return min(offset, store.offset_after_entry(queue.number))
+    return offset
+
+
+def _unsettled(queue: Queue, first: int, count: int) -> int:
+    """Leaves out what the queue has cancelled, or is itself passing on as a dead letter."""
+    bits = queue.settled.unsettled(first, run_bits(0, count))
+    if bits and queue.cancelled:
+        offsets = queue.cancelled if len(queue.cancelled) < count else range(first, first + count)
+        places = [n - first for n in offsets if 0 <= n - first < count and n in queue.cancelled]
+        bits &= ~bits_at(places, count)
+    for row in queue.dead_letters.values() if bits else ():
+        if leaving := within(row, first, count):
+            shift = row.base_offset - first
+            bits &= ~(leaving << shift if shift >= 0 else leaving >> -shift)
+    return bits

@@ -1,0 +1,186 @@
+"""Runs redrive operations. The leader of a dead-letter topic's partition 0 asks the leader of each
+partition in turn to move its next dead letters (redriver.py).
+
+The coordinator needs no durable state. Each partition logs how many records an operation has moved,
+and each request states its limit as a total. A successor can thus start again at the first
+partition without moving too many.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+
+from cluster.controller import commands as c
+from cluster.controller.model import Operation, OperationKind, OperationState
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.letters import retry_after_s
+from node.delivery.dead_letters.redriver import Redriver
+from node.delivery.dead_letters.selection import decode_arguments, selected_offsets
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.v1 import consume_pb2 as pb
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import errors_pb2
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.25
+_REPORT_S = 1.0  # Each report costs an entry in the controller's log.
+_ASK_S = 10.0
+_STEP_RECORDS = 1_000
+_NONE_MOVED = (
+    "Nothing was moved, because no unsettled dead letter matches. A redrive skips those that were"
+    " acknowledged or deleted in the dead-letter queue, or already redriven or purged."
+)
+_NONE_DELETED = (
+    "Nothing was deleted, because no stored dead letter matches. A redrive, a purge or retention"
+    " may have removed them."
+)
+
+
+@dataclass(slots=True)
+class _Progress:
+    """Counts the records `moved` in earlier partitions, and `here` in the current one."""
+
+    moved: int = 0
+    here: int = 0
+    stuck_records: int = 0
+    stuck: errors_pb2.Error | None = None
+    status: str = ""
+    reported_at: float = 0.0
+
+    @property
+    def count(self) -> int:
+        return self.moved + self.here
+
+
+class RedriveCoordinator:
+    """Runs the redrive operations of the dead-letter topics whose partition 0 this node leads."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        redriver: Redriver,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._redriver = redriver
+        self._tasks = tasks
+        self._running: dict[str, None] = {}  # operations that this node carries out
+        tasks.start(self._watch(), name="redrive operations")
+
+    async def _watch(self) -> None:
+        seen_version = 0
+        rows: list[Operation] = []
+        while True:
+            await asyncio.sleep(_POLL_S)
+            catalog = self._access.catalog
+            if catalog.version != seen_version:
+                seen_version = catalog.version
+                running = catalog.running_operations()
+                rows = [row for row in running if row.kind == OperationKind.REDRIVE]
+            for row in rows:
+                topic = catalog.topic(row.owner)
+                if row.operation_id not in self._running and topic and self._is_mine(row, topic):
+                    self._running[row.operation_id] = None
+                    self._tasks.start(self._run(row, topic), name=f"redrive {row.operation_id}")
+
+    def _is_mine(self, row: Operation, topic: Topic) -> bool:
+        """Returns whether the operation is still running, and this node coordinates it."""
+        known = self._access.catalog.operation(row.operation_id)
+        is_running = known is not None and known.state == OperationState.RUNNING
+        return is_running and self._router.led_here(topic.group_ids[0]) is not None
+
+    async def _run(self, row: Operation, topic: Topic) -> None:
+        wanted, progress = decode_arguments(row.arguments), _Progress()
+        try:
+            for partition, group_id in enumerate(topic.group_ids):
+                if selected_offsets(wanted, partition) == []:
+                    continue
+                if not await self._drain(row, topic, group_id, wanted, progress):
+                    return
+                progress.moved, progress.here = progress.count, 0
+            await self._end(row, progress, _NONE_DELETED if wanted.discard else _NONE_MOVED)
+        except RequestRefused as refused:  # The controller has failed, so a leader starts over.
+            logger.info("redrive %s goes on later: %s", row.operation_id, refused)
+        finally:
+            del self._running[row.operation_id]
+
+    async def _drain(
+        self,
+        row: Operation,
+        topic: Topic,
+        group_id: int,
+        wanted: admin.RedriveRequest,
+        progress: _Progress,
+    ) -> bool:
+        """Moves all matching letters of a partition. Returns False if this node must stop first."""
+        loop = asyncio.get_running_loop()
+        rate, left = wanted.records_per_s_max, wanted.max_records - progress.moved
+        position, failures, is_done = 0, 0, False
+        redriver = self._redriver
+        step = redriver.selective_step if wanted.HasField("selection") else redriver.step
+        while not is_done and (left > progress.here or not wanted.max_records):
+            if not self._is_mine(row, topic):
+                return False
+            began_at, before = loop.time(), progress.here
+            count = min(_STEP_RECORDS, rate or _STEP_RECORDS)
+            if wanted.max_records:
+                count = min(count, left - progress.here)
+            request = pb.RedriveStepRequest(
+                operation=row.number,
+                wanted=row.arguments,
+                from_offset=position,
+                count_max=count if wanted.dry_run else progress.here + count,
+            )
+            try:
+                answer = await self._router.ask(group_id, step, request, Deadline(_ASK_S))
+            except RequestRefused as refused:
+                failures, progress.status = failures + 1, f"waits: {refused}"
+                await self._report(row, progress)
+                await asyncio.sleep(retry_after_s(failures))
+                continue
+            failures, progress.status = 0, ""
+            position, is_done = answer.next_offset, answer.has_ended
+            progress.here = answer.count + (progress.here if wanted.dry_run else 0)
+            progress.stuck_records += answer.stuck_records
+            if answer.HasField("stuck_error"):
+                progress.stuck = progress.stuck or answer.stuck_error
+            await self._report(row, progress)
+            if rate and not wanted.dry_run:
+                moved = min(progress.here - before, count)  # It may include a predecessor's moves.
+                await asyncio.sleep(moved / rate - (loop.time() - began_at))
+        return True
+
+    async def _report(self, row: Operation, progress: _Progress, *, is_last: bool = False) -> None:
+        now = asyncio.get_running_loop().time()
+        if is_last or now >= progress.reported_at + _REPORT_S:
+            progress.reported_at = now
+            is_complete = is_last and progress.stuck is None
+            update = c.UpdateOperation(
+                operation_id=row.operation_id,
+                steps_done=progress.count,
+                steps_total=progress.count if is_complete else max(row.steps_total, progress.count),
+                progress=progress.status[:200],
+            )
+            await self._access.command(lambda: update, c.Done, Deadline(_ASK_S))
+
+    async def _end(self, row: Operation, progress: _Progress, empty_message: str) -> None:
+        await self._report(row, progress, is_last=True)
+        state, reason = OperationState.SUCCEEDED, ""
+        message = "" if progress.count else empty_message
+        if (stuck := progress.stuck) is not None:
+            state = OperationState.FAILED
+            reason = errors_pb2.Reason.Name(stuck.reason).removeprefix("REASON_")
+            message = f"{progress.stuck_records} dead letters stay where they are: {stuck.message}"
+        finish = c.FinishOperation(
+            operation_id=row.operation_id, state=state, reason=reason, message=message
+        )
+        await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))

@@ -1,0 +1,470 @@
+"""Moves dead letters back to a queue. Runs on partition leaders, and mirrors mover.py.
+
+The dead-letter topic's partition first logs that the letters are departing, and numbers them. The
+destination stores them for that subscription alone, and remembers the last number. They are then
+removed here. Each thus arrives once under any leader, even if its operation is cancelled meanwhile.
+
+The original record is not leased again instead, because retention may have removed it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+from cluster import features
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.interfaces import CorruptEntry, CorruptRow
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.records.batches import records_of
+from node.base.records.ingest import BYTES_LIMIT, FEATURES, SCHEDULED, ingest
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.letters import (
+    LIMITS,
+    RETURN_PREFIX,
+    Letter,
+    batch_of,
+    numbered_by,
+    store_once,
+    without_letter,
+)
+from node.delivery.dead_letters.pending import PendingLetters
+from node.delivery.dead_letters.provenance import NotesBuilder, append_of
+from node.delivery.dead_letters.recognition import LetterRecognizer
+from node.delivery.dead_letters.selection import decode_arguments, is_move, selected_offsets
+from node.delivery.dead_letters.targets import has_owned, partition_of_key
+from node.partition.commands import (
+    ADDRESSED,
+    UNSTAMPED,
+    DeadLetterOrigin,
+    EndRedrive,
+    Redrive,
+    Redriven,
+)
+from node.partition.offset_bits import offsets_of
+from node.partition.queues.redrives import DepartingLetters
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.replica.local import LocalReplica
+from node.store.storage.disk_watch import DiskRoom
+from node.store.storage.record_index import RecordRow
+from node.v1 import command_pb2
+from node.v1 import consume_pb2 as pb
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import records_pb2
+
+logger = logging.getLogger(__name__)
+
+# These bound what one step moves, which is at least one record, and what it scans.
+_STEP_BYTES, _STEP_RECORDS, _SCANNED_MAX = 256 << 10, 1_000, 10_000
+_ASK_S = 2.0  # A step should answer before the coordinator repeats it.
+_POLL_S = 1.0
+
+_GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted meanwhile")
+_FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
+# These errors concern the records themselves, so a retry would fail too.
+_PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
+
+_Original = tuple[Letter | None, records_pb2.Record]
+
+
+class _Destination(NamedTuple):
+    subscription_id: str = ""  # empty if the letters are discarded
+    topic_id: str = ""
+    partition: int = 0
+
+
+@dataclass(slots=True)
+class _Found:
+    """Holds the offsets that a step moves, by destination, and where the next step starts."""
+
+    next_offset: int
+    letters: dict[_Destination, list[int]] = field(default_factory=dict)
+    count: int = 0
+    size: int = 0
+    stuck_records: int = 0
+    stuck: RequestRefused | None = None
+
+    def add_stuck(self, count: int, refused: RequestRefused) -> None:
+        """Counts records that have no usable destination."""
+        self.stuck_records += count
+        self.stuck = self.stuck or refused
+
+
+class Redriver:
+    """Serves `step`, which moves a partition's next dead letters, and stores those that return."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        tasks: TaskGroup,
+        disk: DiskRoom,
+        counters: NodeCounters,
+    ) -> None:
+        self._counters = counters
+        self._disk = disk
+        self._router = router
+        self._access = access
+        self._tasks = tasks
+        self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by group
+        # A leader that predates selections lacks the second name, so the operation waits and
+        # reports why.
+        self.step, self.selective_step = (
+            router.offer(
+                name, pb.RedriveStepRequest, pb.RedriveStepResponse, self._step_here, changes=True
+            )
+            for name in ("redrive.step", "redrive.selective_step")
+        )
+        self._return = router.offer(
+            "redrive.return",
+            pb.DeadLettersRequest,
+            pb.DeadLettersResponse,
+            self._store_here,
+            changes=True,
+        )
+        tasks.start(self._watch(), name="redrives")
+
+    # --- on the dead-letter topic's leader -------------------------------------------------------
+
+    async def _watch(self) -> None:
+        """Finishes departures that no step will, because their operation may have ended."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            for local in self._router.consumed():
+                if local.store.machine.redrives.departing and local.group_id not in self._locks:
+                    name = f"dead letters leave group {local.group_id}"
+                    self._tasks.start(self._resume(local), name=name)
+
+    async def _resume(self, local: LocalReplica) -> None:
+        try:
+            async with self._lock(local):
+                await self._finish(local)
+        except (CorruptRow, CorruptEntry) as error:
+            await self._router.repair(local, error)
+        except (RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown) as error:
+            logger.info("group %d: its dead letters still wait: %s", local.group_id, error)
+
+    def _lock(self, local: LocalReplica) -> asyncio.Lock:
+        """Serializes the work on a partition, because a slow step is requested again."""
+        return self._locks.setdefault(local.group_id, asyncio.Lock())
+
+    async def _step_here(
+        self, local: LocalReplica, request: pb.RedriveStepRequest
+    ) -> pb.RedriveStepResponse:
+        await self._router.ensure_machine_version(local, features.QUEUES)
+        wanted = decode_arguments(request.wanted)
+        if is_move(wanted):
+            await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
+        async with self._lock(local):
+            await self._finish(local)
+            if wanted.dry_run:
+                state = Redriven(local.store.machine.stable_offset, 0)
+            else:
+                known = local.store.machine.redrives.state_of(request.operation)
+                state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))
+            room = request.count_max - state.count
+            found = await self._find(local, wanted, request.from_offset, state.end_offset, room)
+            if wanted.dry_run:
+                state.count = found.count
+            else:
+                for destination, offsets in found.letters.items():
+                    state = await self._move(local, request.operation, destination, offsets, found)
+        return pb.RedriveStepResponse(
+            next_offset=found.next_offset,
+            count=state.count,
+            has_ended=found.next_offset >= state.end_offset,
+            stuck_records=found.stuck_records,
+            stuck_error=found.stuck.error if found.stuck is not None else None,
+        )
+
+    async def _move(
+        self,
+        local: LocalReplica,
+        operation: int,
+        to: _Destination,
+        offsets: Sequence[int],
+        found: _Found,
+    ) -> Redriven:
+        """Returns when the records have arrived, or `found` holds the reason refused they stay."""
+        bits = 0
+        for offset in offsets:
+            bits |= 1 << (offset - offsets[0])
+        state = await self._redrive(local, Redrive(UNSTAMPED, operation, offsets[0], bits, *to))
+        if local.store.machine.redrives.departing is None:
+            return state  # deleted
+        refused = await self._finish(local)
+        if refused is not None and refused.reason == "STALE_PARTITIONS":
+            raise refused  # The step is repeated, and places them by the new slot map.
+        if refused is not None and refused.reason in _PERMANENT_ERRORS and len(offsets) > 1:
+            # One record may be the cause, so bisection lets the others pass.
+            half = len(offsets) // 2
+            await self._move(local, operation, to, offsets[:half], found)
+            return await self._move(local, operation, to, offsets[half:], found)
+        if refused is not None:
+            found.add_stuck(len(offsets), refused)
+        return local.store.machine.redrives.state_of(operation) or state
+
+    async def _redrive(self, local: LocalReplica, command: Redrive | EndRedrive) -> Redriven:
+        command.stamp = local.store.stamp()
+        reply = await propose(local, command)
+        assert isinstance(reply, Redriven), f"{reply}"
+        return reply
+
+    async def _finish(self, local: LocalReplica) -> RequestRefused | None:
+        """Completes the pending departure. Returns the error if its letters have to stay."""
+        letters = local.store.machine.redrives.departing
+        if letters is None:
+            return None
+        refused = await self._send(local, letters)
+        await self._redrive(local, EndRedrive(UNSTAMPED, letters.first_number, refused is None))
+        if refused is None:
+            self._counters.redriven_records += letters.bits.bit_count()
+        return refused
+
+    async def _send(self, local: LocalReplica, letters: DepartingLetters) -> RequestRefused | None:
+        """Stores the letters at their destination, or returns the error that rules it out."""
+        deadline, catalog = Deadline(_ASK_S), self._router.catalog
+        target = catalog.topic_by_id(letters.topic_id)
+        if target is None or target.growths or letters.partition >= target.partitions:
+            await self._access.current(deadline)  # The catalog of a restarted node may be behind.
+        target, source = catalog.topic_by_id(letters.topic_id), catalog.topic(local.topic)
+        if target is None:
+            return _GONE
+        if source is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
+        originals, records, notes = await _read_departing(catalog, local, source, letters)
+        if not records:
+            return None  # Retention has removed them.
+        request = pb.DeadLettersRequest(
+            topic_id=numbered_by(self._router, local, source),
+            partition=local.partition,
+            subscription_id=letters.subscription_id,
+            first_number=letters.first_number,
+            batch=batch_of(records),
+            redrive_notes=notes,
+            partition_epoch=_epoch_of(target, letters.partition, originals),
+        )
+        try:
+            group_id = target.group_ids[letters.partition]
+            await self._router.ask(group_id, self._return, request, deadline)
+        except RequestRefused as refused:
+            if refused.reason == "SUBSCRIPTION_NOT_FOUND":
+                return _GONE
+            if refused.reason in (*_PERMANENT_ERRORS, "STALE_PARTITIONS"):
+                return refused
+            raise
+        return None
+
+    # --- selection -------------------------------------------------------------------------------
+
+    async def _find(
+        self,
+        local: LocalReplica,
+        wanted: admin.RedriveRequest,
+        position: int,
+        end: int,
+        count_max: int,
+    ) -> _Found:
+        """Selects up to `count_max` letters. Raises CorruptRow, CorruptEntry or RequestRefused."""
+        catalog = self._router.catalog
+        if (topic := catalog.topic(local.topic)) is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
+        pending = PendingLetters(catalog, local, wanted.subscription, with_settled=wanted.discard)
+        recognizer = LetterRecognizer(catalog, topic, local)
+        selected = selected_offsets(wanted, local.partition)
+        found = _Found(_next_candidate(local, selected, pending.next_candidate(position), end))
+        scan_end = found.next_offset + _SCANNED_MAX
+        queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
+        while found.next_offset < min(end, scan_end):
+            await asyncio.sleep(0)
+            for row, offset, body in _pending_records(local, pending, found.next_offset, end):
+                if found.count >= min(count_max, _STEP_RECORDS) or found.size >= _STEP_BYTES:
+                    return found
+                found.next_offset = offset + 1
+                if body is None:
+                    continue
+                if selected is not None and _next_candidate(local, selected, offset, end) != offset:
+                    continue
+                record = records_pb2.Record.FromString(body)
+                letter = recognizer.letter_of(record, row)
+                if letter is None and wanted.subscription:  # A move takes other records too.
+                    letter = Letter("", "", local.partition, "")
+                if letter is None or not _is_wanted(wanted, letter, record):
+                    continue
+                destination = _Destination()
+                if not wanted.discard:
+                    if (names := (letter.topic, letter.subscription)) not in queues:
+                        queues[names] = await self._queue_of(letter, wanted)
+                    if isinstance(queue := queues[names], RequestRefused):
+                        found.add_stuck(1, _without_names(queue, wanted))
+                        continue
+                    partition = _partition_of(queue[0], letter, record)
+                    destination = _Destination(
+                        queue[1].subscription_id, queue[0].topic_id, partition
+                    )
+                found.letters.setdefault(destination, []).append(offset)
+                found.count += 1
+                found.size += len(body)
+            # Redriven letters may have been removed, and a read would not advance past that gap.
+            found.next_offset = _next_candidate(local, selected, found.next_offset, end)
+        return found
+
+    async def _queue_of(
+        self, letter: Letter, wanted: admin.RedriveRequest
+    ) -> tuple[Topic, Subscription] | RequestRefused:
+        """Returns the letter's destination, or why it has none. Raises RequestRefused if that is
+        not known now."""
+        names, wanted_id = (letter.topic, letter.subscription), wanted.source_subscription_id
+        if wanted.destination_topic:
+            names, wanted_id = (wanted.destination_topic, wanted.destination_subscription), ""
+        elif not letter.topic:
+            text = "a record is not a dead letter, so it has no source: name a destination"
+            return RequestRefused("BAD_REQUEST", text)
+        elif wanted.allowed_topics and letter.topic not in wanted.allowed_topics:
+            text = "a dead letter comes from a topic that is not among allowed_topics"
+            return RequestRefused("PERMISSION_DENIED", text)
+        try:
+            within = Deadline(_ASK_S)
+            topic, row = await self._access.subscription(*names, wanted_id or None, within)
+        except RequestRefused as refused:
+            if refused.error.retriable:
+                raise
+            return refused
+        if row.kind is not SubscriptionKind.QUEUE:
+            text = f"{topic.name} has no queue subscription {row.name}, but one of kind STREAM"
+            return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+        return topic, row
+
+    # --- on the destination's leader -------------------------------------------------------------
+
+    async def _store_here(
+        self, local: LocalReplica, request: pb.DeadLettersRequest
+    ) -> pb.DeadLettersResponse:
+        subscription_id = request.subscription_id
+        if self._router.catalog.is_deleted(subscription_id):
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
+        await self._router.ensure_machine_version(local, features.QUEUES)
+        if local.store.machine.queues.get(subscription_id) is None:
+            raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
+        append, _ = ingest(request.batch, LIMITS, has_producer=False)
+        # The records are delivered at once, regardless of their former delay or time to live.
+        columns = command_pb2.Columns.FromString(append.columns)
+        kept = command_pb2.Columns(subscription_id=subscription_id, priorities=columns.priorities)
+        kept.redrive_notes = request.redrive_notes
+        append.columns = kept.SerializeToString()
+        append.features = append.features & ~SCHEDULED | ADDRESSED
+        if kept.priorities:
+            append.features |= FEATURES["priority"]
+        append.origin = DeadLetterOrigin(
+            RETURN_PREFIX + request.topic_id,  # a topic may be its own dead-letter topic
+            request.partition,
+            subscription_id,
+            request.first_number,
+        )
+        append.partition_epoch = request.partition_epoch
+        return await store_once(self._router, local, append, self._disk)
+
+
+async def _read_departing(
+    catalog: TopicCatalog, local: LocalReplica, topic: Topic, letters: DepartingLetters
+) -> tuple[list[_Original], list[bytes], bytes]:
+    """Returns the dead letters, their copies and the notes. A selection may be sparse, so each
+    batch is read once."""
+    originals, recognizer = list[_Original](), LetterRecognizer(catalog, topic, local)
+    records, notes = list[bytes](), NotesBuilder(topic, local.partition)
+    offsets, done = offsets_of(letters.base_offset, letters.bits), 0
+    while done < len(offsets) and (found := local.store.read(offsets[done], bytes_max=0)):
+        row, append = found[0].row, append_of(local, found[0].row)
+        bodies = records_of(found[0].batch, uncompressed_bytes_max=BYTES_LIMIT)
+        done = bisect_left(offsets, row.next_offset)
+        for offset in offsets[bisect_left(offsets, row.base_offset) : done]:
+            body = bodies[offset - row.base_offset]
+            record = records_pb2.Record.FromString(body)
+            originals.append((letter := recognizer.letter_of(record, row), record))
+            records.append(without_letter(body, is_letter=letter is not None))
+            notes.add(offset, body, append)
+        await asyncio.sleep(0)
+    return originals, records, notes.encode()
+
+
+def _next_candidate(
+    local: LocalReplica, selected: Sequence[int] | None, position: int, end: int
+) -> int:
+    """Returns the first offset from `position` on that is stored and selected, or else the end."""
+    live_offset = local.store.machine.live_offset
+    position = live_offset(position)
+    while selected is not None and position < end:
+        at = bisect_left(selected, position)
+        if at == len(selected):
+            return end
+        if selected[at] == position:
+            break
+        position = live_offset(min(selected[at], end))
+    return position
+
+
+def _pending_records(
+    local: LocalReplica, pending: PendingLetters, first: int, end: int
+) -> Iterator[tuple[RecordRow, int, bytes | None]]:
+    """Yields the pending records of the next batch with their offsets, and then its last offset
+    with None. Raises CorruptRow, CorruptEntry."""
+    for stored in local.store.read(first, bytes_max=0, end_offset=end):
+        row = stored.row
+        begin, end = max(first, row.base_offset), min(end, row.next_offset)
+        if bits := pending.among(begin, end - begin):
+            bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+            for offset in offsets_of(begin, bits):
+                yield row, offset, bodies[offset - row.base_offset]
+        yield row, end - 1, None
+
+
+def _is_wanted(wanted: admin.RedriveRequest, letter: Letter, record: records_pb2.Record) -> bool:
+    return (
+        wanted.source_topic in ("", letter.topic)
+        and wanted.source_subscription in ("", letter.subscription)
+        and wanted.reason_contains in letter.reason
+        and not (wanted.selection.HasField("reason") and wanted.selection.reason != letter.reason)
+        and (not wanted.HasField("key") or (record.HasField("key") and record.key == wanted.key))
+    )
+
+
+def _partition_of(topic: Topic, letter: Letter | None, record: records_pb2.Record) -> int:
+    """Returns the partition that now owns the record's key. A record returns to its former
+    partition if it has no key, or if its producer chose that partition by another rule."""
+    former = None if letter is None else letter.partition
+    if record.HasField("key"):
+        is_return = (
+            letter is not None
+            and letter.topic == topic.name
+            and (letter.at_ms >= topic.created_at_ms or bool(topic.restored_by))
+        )
+        if former is None or not is_return or has_owned(topic, former, record.key):
+            return partition_of_key(topic, record.key)
+    return (former or 0) % topic.partitions
+
+
+def _epoch_of(target: Topic, partition: int, originals: Sequence[_Original]) -> int:
+    """Returns an epoch that the partition refuses if a key has moved since the letters left."""
+    for letter, record in originals if target.growths else ():
+        if record.HasField("key") and _partition_of(target, letter, record) != partition:
+            return _FIRST_EPOCH
+    return target.partition_epoch
+
+
+def _without_names(refused: RequestRefused, wanted: admin.RedriveRequest) -> RequestRefused:
+    """A dry run needs no right on the sources, so its result must not name them."""
+    is_named = refused.reason not in ("BAD_REQUEST", "PERMISSION_DENIED")
+    if wanted.dry_run and is_named and not wanted.destination_topic:
+        text = "the queue that gave them up no longer exists; `quorumq dlq summary` lists sources"
+        return RequestRefused(refused.reason, text)
+    return refused

@@ -1,0 +1,132 @@
+"""Stores a batch of dead letters in one partition, each of them once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from cluster import features
+from node.base.records.batches import records_of
+from node.base.records.ingest import BYTES_LIMIT, SCHEDULED, ingest
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.letters import LIMITS, batch_of, store_once
+from node.log.produce.overflow import AppendGate, overflow_of
+from node.partition.commands import ADDRESSED, Append, DeadLetterOrigin
+from node.partition.offset_bits import bytes_of, lowest, offsets_of
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.local import LocalReplica
+from node.store.storage.disk_watch import DiskRoom
+from node.v1 import command_pb2
+from node.v1 import consume_pb2 as pb
+
+_ASK_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class TargetPartition:
+    """Names a partition that receives dead letters. With an `addressee`, only that subscription
+    does. A partition refuses a batch that an older `partition_epoch` has chosen, unless it is 0."""
+
+    group_id: int
+    partition_epoch: int = 0
+    addressee: str = ""
+
+
+class LetterStore:
+    """Sends dead letters to the leader of a partition, and serves such calls on this node."""
+
+    gate: AppendGate  # The composition root sets this.
+
+    def __init__(self, router: PartitionRouter, disk: DiskRoom) -> None:
+        self._router = router
+        self._disk = disk
+        self._operation = router.offer(
+            "queue.dead_letters",
+            pb.DeadLettersRequest,
+            pb.DeadLettersResponse,
+            self._store_here,
+            changes=True,
+        )
+
+    async def store(
+        self, target: TargetPartition, origin: DeadLetterOrigin, batch: bytes
+    ) -> pb.DeadLettersResponse:
+        """Raises RequestRefused if the call should be repeated."""
+        request = pb.DeadLettersRequest(
+            topic_id=origin.topic_id,
+            partition=origin.partition,
+            subscription_id=origin.subscription_id,
+            first_number=origin.number,
+            batch=batch,
+            bits=bytes_of(origin.bits),
+            partition_epoch=target.partition_epoch,
+            addressee=target.addressee,
+        )
+        return await self._router.ask(target.group_id, self._operation, request, Deadline(_ASK_S))
+
+    async def stored(self, target: TargetPartition, origin: DeadLetterOrigin) -> int:
+        """Returns those of `origin.bits` that the partition has. Raises RequestRefused."""
+        return int.from_bytes((await self.store(target, origin, b"")).stored_bits, "little")
+
+    async def _store_here(
+        self, local: LocalReplica, request: pb.DeadLettersRequest
+    ) -> pb.DeadLettersResponse:
+        origin = DeadLetterOrigin(
+            f"{request.topic_id} for {request.addressee}".removesuffix(" for "),
+            request.partition,
+            request.subscription_id,
+            request.first_number,
+            int.from_bytes(request.bits, "little"),
+        )
+        version = features.ROUTED_LETTERS if origin.bits else features.QUEUES
+        await self._router.ensure_machine_version(local, version)
+        if not origin.bits:
+            # A dead-letter topic delivers at once and in order, whatever the records ask for.
+            append, _ = ingest(request.batch, LIMITS, has_producer=False)
+            append.features, append.columns = append.features & ~SCHEDULED, b""
+            append.origin = origin
+            return await store_once(self._router, local, append, self._disk)
+        refused = 0
+        if request.batch:
+            refused = await self._enqueue(local, origin, request)
+        else:
+            await local.group.read_index()
+        stored = bytes_of(local.store.machine.origins.stored(origin))
+        return pb.DeadLettersResponse(stored_bits=stored, refused_records=refused)
+
+    async def _enqueue(
+        self, local: LocalReplica, origin: DeadLetterOrigin, request: pb.DeadLettersRequest
+    ) -> int:
+        """Stores the routed letters that are new and fit. Returns how many did not fit."""
+        refused, fitting = 0, origin.bits.bit_count()
+        while bits := origin.bits & ~refused & ~local.store.machine.origins.stored(origin):
+            append = _append(request, origin, lowest(bits, min(fitting, bits.bit_count())))
+            fitting = bits.bit_count()
+            try:
+                await store_once(self._router, local, append, self._disk, self.gate)
+            except RequestRefused as refusal:
+                if (overflow := overflow_of(refusal.error)) is None:
+                    raise
+                if overflow.fitting:
+                    fitting = overflow.fitting
+                else:
+                    refused |= lowest(bits, overflow.refused)
+                await asyncio.sleep(0)
+        return refused.bit_count()
+
+
+def _append(request: pb.DeadLettersRequest, origin: DeadLetterOrigin, bits: int) -> Append:
+    """Returns the command that stores some of the request's routed letters."""
+    batch = request.batch
+    if bits != origin.bits:
+        records: Sequence[bytes] = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
+        by_place = dict(zip(offsets_of(0, origin.bits), records, strict=True))
+        batch = batch_of([by_place[place] for place in offsets_of(0, bits)])
+    append, _ = ingest(batch, LIMITS, has_producer=False)
+    append.origin, append.partition_epoch = replace(origin, bits=bits), request.partition_epoch
+    if request.addressee:
+        append.features |= ADDRESSED
+        append.columns += command_pb2.Columns(subscription_id=request.addressee).SerializeToString()
+    return append

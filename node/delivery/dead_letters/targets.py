@@ -1,0 +1,133 @@
+"""Looks up in the catalog where a queue's dead letters can go, and where they have come from."""
+
+from __future__ import annotations
+
+import zlib
+from functools import lru_cache
+from typing import NamedTuple
+
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.partition_router import full_name
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind
+from node.store.metadata.topics.model import (
+    SLOTS_PER_PARTITION,
+    Subscription,
+    SubscriptionKind,
+    Topic,
+    TopicGrowth,
+    namespace_of,
+)
+from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.slot_map import grown_slot_map
+from node.store.metadata.topics.subscription_settings import queue_settings
+
+_OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.
+
+
+class QueueAddress(NamedTuple):
+    """Names a queue by its topic and subscription, which need not exist."""
+
+    topic: str
+    subscription: str
+
+
+def address_of(catalog: TopicCatalog, namespace: str, queue: str) -> QueueAddress:
+    """Returns the address of a named queue, or the one that it would have if it were declared."""
+    try:
+        return _address_of_key(catalog, f"{namespace}/{escape(queue)}")
+    except RequestRefused:  # A producer may have written the name into a header.
+        return QueueAddress("", "")
+
+
+def _address_of_key(catalog: TopicCatalog, key: str) -> QueueAddress:
+    stored = catalog.object_by_name(QUEUE_KIND, key)
+    row = None if stored is None else catalog.subscription_by_id(stored.subscription_id)
+    topic = None if row is None else catalog.topic(row.topic)
+    if row is None or topic is None:
+        return QueueAddress(key, _OWN_SUBSCRIPTION)
+    return QueueAddress(topic.name, row.name)
+
+
+def named_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
+    """Returns the subscriptions of the topic that are named queues."""
+    objects = catalog.objects_of_topic(topic.topic_id)
+    ids = {stored.subscription_id for stored in objects if stored.kind == QUEUE_KIND}
+    return [
+        row
+        for row in catalog.queues_of(topic.number)
+        if row.name == _OWN_SUBSCRIPTION or row.subscription_id in ids
+    ]
+
+
+class TargetFinder:
+    """Finds the topics that can receive a subscription's dead letters.
+
+    It remembers the exchanges that it has visited, so use a new one when the catalog has changed.
+    """
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._reachable: dict[tuple[str, str, str | None], list[str]] = {}
+
+    def targets_of(self, row: Subscription) -> list[str]:
+        """Returns full topic names. A dead-letter topic is listed even if it does not exist."""
+        source = self._catalog.topic(row.topic)
+        if row.kind is not SubscriptionKind.QUEUE or source is None:
+            return []
+        settings = queue_settings(row.settings)
+        rules, namespace = settings.rules, namespace_of(source.name)
+        if rules is None or rules.dead_letter_exchange is None:
+            return [full_name(settings.dead_letter_topic)] if settings.dead_letter_topic else []
+        route = namespace, rules.dead_letter_exchange, rules.dead_letter_routing_key
+        if route not in self._reachable:
+            names = dict.fromkeys(one.topic for one in self._walk(*route))
+            self._reachable[route] = [name for name in names if self._catalog.topic_by_name(name)]
+        return self._reachable[route]
+
+    def _walk(self, namespace: str, first: str, key: str | None) -> list[QueueAddress]:
+        """Follows every binding that might match. Without a fixed routing key, the default exchange
+        is skipped: it would lead to all queues, but in practice returns a message to its own."""
+        catalog, found = self._catalog, list[QueueAddress]()
+        names, seen = [first], {first}
+        for name in names:  # The list grows.
+            if name == DEFAULT_EXCHANGE and key:
+                found.append(address_of(catalog, namespace, key))
+            if (exchange := catalog.exchange(namespace, name)) is None:
+                continue
+            following = [*(exchange.alternate or exchange.default_alternate)]
+            is_exact = key is not None and exchange.kind is ExchangeKind.DIRECT
+            for binding in catalog.bindings_from(namespace, name).values():
+                if is_exact and binding.routing_key != key:
+                    continue
+                if binding.queue_key:
+                    found.append(_address_of_key(catalog, binding.queue_key))
+                else:
+                    following.append(binding.destination)
+            names += [one for one in dict.fromkeys(following) if one not in seen]
+            seen.update(following)
+        return found
+
+
+def partition_of_key(topic: Topic, key: bytes) -> int:
+    return topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
+
+
+def has_owned(topic: Topic, partition: int, key: bytes) -> bool:
+    """Returns whether any slot map of the topic has assigned the key to this partition."""
+    digest = zlib.crc32(key)
+    maps = _slot_owners(topic.initial_partitions, topic.growths)
+    return any(owners[digest % len(owners)] == partition for owners in maps)
+
+
+@lru_cache(maxsize=4)
+def _slot_owners(partitions: int, growths: tuple[TopicGrowth, ...]) -> list[list[int]]:
+    """Repeats the topic's growths, since the catalog keeps only the latest map."""
+    maps = [[slot % partitions for slot in range(partitions * SLOTS_PER_PARTITION)]]
+    for growth in growths:
+        if growth.partitions > partitions:
+            data = grown_slot_map(maps[-1], partitions, growth.partitions)
+            maps.append([int.from_bytes(data[n : n + 2], "little") for n in range(0, len(data), 2)])
+            partitions = growth.partitions
+    return maps

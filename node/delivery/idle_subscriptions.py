@@ -1,0 +1,206 @@
+"""Deletes subscriptions that have been unused for `idle_expiry_ms`.
+
+The leader of partition 0 polls the subscription's use a few times per expiry period, and measures
+how long it has stayed the same. It stores the beginning of that time in the catalog, once, so that
+the next leader continues from there. Between polls, the work does not depend on the number of
+subscriptions.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from cluster import features
+from cluster.controller import commands as c
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.delivery.passing_time import passing_ms
+from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.subscription_use import IN_USE, SubscriptionUseProbe
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.group_records import active_group
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.model import IdleMark, Subscription, Topic
+from node.store.metadata.topics.subscription_settings import idle_expiry_ms
+
+logger = logging.getLogger(__name__)
+
+# After an election or an outage, consumers have this long to return. A shorter period starts again.
+GRACE_MS = 10_000
+_TICK_S = 1.0
+_POLLS = 4  # per expiry period; each one wakes all partitions
+_RECENT_POLL_MS = 3_600_000  # The end of a use is noticed within this time.
+_RETRY_MS = 5_000
+_ASK_S = 5.0
+_ROWS_PER_POLL = 200
+_PLACES_PER_POLL = 5_000  # A place is one subscription in one partition.
+
+
+@dataclass(slots=True)
+class _Clock:
+    """Measures the idleness of one subscription, in the time that this node has run."""
+
+    row: Subscription
+    poll_at_ms: int = 0
+    mark: IdleMark | None = None  # None until the first poll
+    idle_from_ms: int = 0
+    spared_until_ms: int | None = None  # None until all partitions have answered
+    # The idle time includes the wall time that had passed before this node took over.
+    is_inherited: bool = False
+
+
+@dataclass(slots=True)
+class _TopicClocks:
+    rows: Sequence[Subscription] = ()
+    clocks: list[_Clock] = field(default_factory=list)
+    poll_at_ms: int = 0
+    is_polling: bool = False
+
+    def follow(self, rows: Sequence[Subscription]) -> None:
+        """Keeps the clocks of known subscriptions. New and altered ones are due at once."""
+        known = {clock.row.number: clock for clock in self.clocks}
+        self.rows, self.clocks = rows, [known.get(row.number) or _Clock(row) for row in rows]
+        for clock, row in zip(self.clocks, rows, strict=True):
+            if clock.row is not row:
+                clock.row, clock.poll_at_ms = row, 0
+        self.schedule()
+
+    def schedule(self) -> None:
+        self.poll_at_ms = min(clock.poll_at_ms for clock in self.clocks)
+
+
+class IdleSubscriptions:
+    """Expires the subscriptions of the topics whose partition 0 this node leads."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        dispatchers: DispatcherRegistry,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._catalog = access.catalog
+        self._tasks = tasks
+        self._probe = SubscriptionUseProbe(router, dispatchers)
+        self._now_ms = 0
+        tasks.start(self._watch(), name="idle subscriptions")
+
+    async def _watch(self) -> None:
+        catalog, seen_changes = self._catalog, 0
+        expiring: dict[int, list[Subscription]] = {}  # by topic number
+        led: dict[int, _TopicClocks] = {}
+        async for elapsed_ms in passing_ms(_TICK_S):
+            self._now_ms += elapsed_ms
+            if catalog.subscription_changes != seen_changes:
+                seen_changes, expiring = catalog.subscription_changes, {}
+                for row in catalog.subscriptions(with_hidden=True):
+                    if idle_expiry_ms(row.settings):
+                        expiring.setdefault(row.topic, []).append(row)
+            known, led = led, {}
+            for number, rows in expiring.items():
+                topic = catalog.topic(number)
+                if not topic or topic.is_hidden or not self._router.led_here(topic.group_ids[0]):
+                    continue
+                clocks = led[number] = known.get(number) or _TopicClocks()
+                if clocks.is_polling:
+                    continue
+                if clocks.rows is not rows:
+                    clocks.follow(rows)
+                if clocks.poll_at_ms <= self._now_ms:
+                    clocks.is_polling = True
+                    self._tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
+
+    async def _poll_due(self, topic: Topic, clocks: _TopicClocks) -> None:
+        due = [clock for clock in clocks.clocks if clock.poll_at_ms <= self._now_ms]
+        size = min(_ROWS_PER_POLL, _PLACES_PER_POLL // topic.partitions)
+        for at in range(0, len(due), size):
+            try:
+                await self._poll(topic, due[at : at + size])
+            except RequestRefused as refused:
+                logger.debug("the use of the subscriptions of %s is open: %s", topic.name, refused)
+                for clock in due[at:]:
+                    clock.poll_at_ms, clock.spared_until_ms = self._now_ms + _RETRY_MS, None
+                break
+        clocks.schedule()
+        clocks.is_polling = False
+
+    async def _poll(self, topic: Topic, clocks: Sequence[_Clock]) -> None:
+        """Raises RequestRefused if a partition or the controller does not answer."""
+        rows = [clock.row for clock in clocks]
+        digests = await self._probe.digests(topic, rows, Deadline(_ASK_S))
+        if (local := self._router.led_here(topic.group_ids[0])) is None:
+            raise RequestRefused("NO_LEADER", "another node leads partition 0")
+        wall_ms = local.store.stamp().wall_time_ms
+        has_jumped = local.store.confirmed_ms() < wall_ms
+        marks, expired = [], []
+        for clock, digest in zip(clocks, digests, strict=True):
+            mark = self._observe(clock, digest, wall_ms)
+            if self._schedule(clock, wall_ms) and not (has_jumped and clock.is_inherited):
+                expired.append(clock.row)
+            elif self._is_news(mark, clock.row):
+                marks.append(mark)
+        await ask_all(expired, lambda row: self._delete(topic, row))
+        if marks:
+            command = t.SetIdleMarks(marks=tuple(marks))
+            await self._access.command(lambda: command, c.Done, Deadline(_ASK_S))
+
+    def _observe(self, clock: _Clock, digest: bytes, wall_ms: int) -> IdleMark:
+        """Applies the result of a poll. Returns the mark that the catalog should have."""
+        number, last = clock.row.number, clock.mark
+        stored = self._catalog.idle_marks.get(number)
+        if last is None and stored and stored.digest == digest and stored.since_ms <= wall_ms:
+            clock.mark, clock.is_inherited = stored, True
+            clock.idle_from_ms = self._now_ms - (wall_ms - stored.since_ms)
+        elif last is None or last.digest != digest or digest == IN_USE:
+            clock.mark = IdleMark(subscription=number, digest=digest, since_ms=wall_ms)
+            clock.idle_from_ms, clock.is_inherited = self._now_ms, False
+            if last is not None:  # A busy subscription must not cause a write at every poll.
+                return IdleMark(subscription=number)
+        assert clock.mark is not None
+        return clock.mark
+
+    def _schedule(self, clock: _Clock, wall_ms: int) -> bool:
+        """Sets the time of the next poll. Returns whether the subscription has expired."""
+        now_ms, period_ms = self._now_ms, idle_expiry_ms(clock.row.settings)
+        if clock.spared_until_ms is None:
+            clock.spared_until_ms = now_ms + min(period_ms, GRACE_MS)
+        idle_ms = now_ms - clock.idle_from_ms
+        if clock.is_inherited and clock.mark and wall_ms - clock.mark.since_ms < idle_ms - GRACE_MS:
+            # The wall clock was ahead when this node took over.
+            idle_ms = max(0, wall_ms - clock.mark.since_ms)
+            clock.idle_from_ms = now_ms - idle_ms
+        left_ms = max(period_ms - idle_ms, clock.spared_until_ms - now_ms)
+        step_ms = period_ms // _POLLS if idle_ms else min(period_ms // _POLLS, _RECENT_POLL_MS)
+        clock.poll_at_ms = now_ms + (min(step_ms, left_ms) if left_ms > 0 else _RETRY_MS)
+        return left_ms <= 0
+
+    def _is_news(self, mark: IdleMark, row: Subscription) -> bool:
+        stored = self._catalog.idle_marks.get(row.number)
+        if not mark.digest:
+            return stored is not None
+        is_enabled = self._catalog.counters.machine_version >= features.IDLE_MARKS
+        return is_enabled and mark != stored and idle_expiry_ms(row.settings) > GRACE_MS
+
+    async def _delete(self, topic: Topic, row: Subscription) -> None:
+        """Deletes it unless it was altered meanwhile. Each partition then drops its own state."""
+
+        def command() -> t.DeleteSubscription:
+            if self._catalog.subscription_by_id(row.subscription_id) != row:
+                raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "it was altered or deleted")
+            if active_group(self._catalog, topic, row):
+                raise RequestRefused("OPERATION_CONFLICT", "its group has members again")
+            return t.DeleteSubscription(subscription_id=row.subscription_id)
+
+        try:
+            await self._access.command(command, c.Done, Deadline(_ASK_S))
+        except RequestRefused as refused:  # The next poll tries again.
+            logger.info("subscription %s of %s stays for now: %s", row.name, topic.name, refused)
+        else:
+            logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)

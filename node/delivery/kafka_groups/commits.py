@@ -1,0 +1,230 @@
+"""Serves the requests that commit and fetch a group's offsets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.delivery.kafka_groups.hosted import HostedGroup
+from node.delivery.kafka_groups.model import (
+    CommittedOffset,
+    GroupError,
+    GroupRefused,
+    MemberClaim,
+    PartitionName,
+)
+from node.delivery.kafka_groups.offsets import GroupOffsets, used_by_others
+from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
+from node.partition.commands import POSITION_METADATA_BYTES_MAX, TransactionRef
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.codec import encode_transaction
+from node.v1.groups_pb2 import GroupOffset, GroupOffsetRequest
+
+Failure = GroupRefused | RequestRefused
+Failures = dict[PartitionName, Failure]
+# Makes partitions participants of a transaction.
+Enlist = Callable[[Sequence[PartitionName]], Awaitable[TransactionRef]]
+
+
+class GroupCommits:
+    """Checks membership at the coordinator, and leaves the offsets to the partitions."""
+
+    def __init__(self, router: PartitionRouter, offsets: GroupOffsets) -> None:
+        self._router = router
+        self._offsets = offsets
+
+    async def commit(
+        self,
+        term: CoordinatorTerm,
+        group: HostedGroup,
+        claim: MemberClaim,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        principal: str,
+        enlist: Enlist | None = None,
+    ) -> Failures:
+        """Returns the partitions that failed. The others have replicated their offsets, which
+        with `enlist` take effect when its transaction commits."""
+        failures = self.unknown_partitions(offsets)
+        if len(failures) == len(offsets):
+            return failures
+        try:
+            if claim.generation >= 0 and not group.exists:
+                raise GroupRefused(GroupError.ILLEGAL_GENERATION)
+            check = group.machine.check_staging if enlist else group.machine.check_commit
+            check(claim, term.now_ms)
+        except GroupRefused as refused:
+            return dict.fromkeys(offsets, refused) | failures
+        for name, committed in offsets.items():
+            if len(committed.metadata.encode()) > POSITION_METADATA_BYTES_MAX:
+                failures.setdefault(name, GroupRefused(GroupError.OFFSET_METADATA_TOO_LARGE))
+        valid = {name: offset for name, offset in offsets.items() if name not in failures}
+        topics = list(dict.fromkeys(topic for topic, _ in valid))
+        with group.claim(topics, principal):
+            group.use(topics)
+            if enlist is not None:
+                return failures | await self._stage(term, group, valid, enlist)
+            group.committed_topics.update(name[0] for name in valid if valid[name].offset >= 0)
+            return failures | await self.write(term, group, valid)
+
+    async def write(
+        self,
+        term: CoordinatorTerm,
+        group: HostedGroup,
+        offsets: Mapping[PartitionName, CommittedOffset],
+    ) -> Failures:
+        """Orders the offsets after all earlier writes, however long those take."""
+        deadline, sequence = Deadline(STEP_S), term.next_sequence()
+        with group.committing():
+            await group.save(deadline)
+            await term.confirm(deadline)
+            return await self._write_all(term, group, offsets, sequence, deadline)
+
+    async def _stage(
+        self,
+        term: CoordinatorTerm,
+        group: HostedGroup,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        enlist: Enlist,
+    ) -> Failures:
+        if not offsets:
+            return {}
+        deadline, sequence = Deadline(STEP_S), term.next_sequence()
+        with group.committing():
+            transaction = encode_transaction(await enlist(list(offsets)))
+            await group.save(deadline)
+            failures = await self._write_all(term, group, offsets, sequence, deadline, transaction)
+        # A later coordinator could have given a partition to another member, who found nothing
+        # staged there. The client must then ask that coordinator, which refuses it.
+        await term.confirm(deadline)
+        return failures
+
+    async def _write_all(
+        self,
+        term: CoordinatorTerm,
+        group: HostedGroup,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        sequence: int,
+        deadline: Deadline,
+        transaction: bytes = b"",
+    ) -> Failures:
+        ids = await self._subscription_ids(group, offsets, deadline)
+
+        async def write_one(name: PartitionName) -> GroupOffset | Failure:
+            if not isinstance(subscription_id := ids[name[0]], str):
+                return subscription_id
+            request = GroupOffsetRequest(
+                subscription_id=subscription_id,
+                sequence=sequence,
+                offset=offsets[name].offset,
+                metadata=offsets[name].metadata,
+                transaction=transaction,
+            )
+            try:
+                return await self._write(term, self._group_id(name), request, deadline)
+            except GroupRefused as refused:
+                return refused
+
+        answers = await ask_all(list(offsets), write_one, comes_last=self._lacks_leader)
+        results = zip(offsets, answers, strict=True)
+        return {name: why for name, why in results if not isinstance(why, GroupOffset)}
+
+    async def fetch(
+        self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName]
+    ) -> tuple[dict[PartitionName, CommittedOffset], Failures]:
+        """Returns the offsets that exist, or that a transaction has staged.
+
+        While the group has members, it also returns the partitions that belong to other kinds of
+        consumers. A member does not read a partition whose offset it cannot fetch.
+        """
+        if group.commits:
+            # A partition's new owner must see what its previous owner was allowed to commit.
+            await asyncio.wait(list(group.commits))
+        deadline = Deadline(STEP_S)
+        conflicts: Failures = {}
+
+        async def read(name: PartitionName) -> CommittedOffset:
+            found = self._offsets.find(group.key, name[0])
+            if (
+                found is None
+                and group.machine.members
+                and self._offsets.is_queue(group.key, name[0])
+            ):
+                conflicts[name] = used_by_others(group.key, name[0])
+            if found is None or not 0 <= name[1] < found[0].partitions:
+                return CommittedOffset()
+            stored = await self._offsets.read(found[0].group_ids[name[1]], found[1], deadline)
+            if stored.has_owner and group.machine.members:
+                conflicts[name] = used_by_others(group.key, name[0])
+                return CommittedOffset()
+            return CommittedOffset(stored.offset, stored.metadata, is_stable=not stored.is_staged)
+
+        offsets = {}
+        answers = await ask_all(names, read, comes_last=self._lacks_leader)
+        for name, answer in zip(names, answers, strict=True):
+            if not isinstance(answer, RequestRefused):
+                if answer != CommittedOffset():
+                    offsets[name] = answer
+            elif answer.reason != "TOPIC_NOT_FOUND":
+                # Clients expect no error about a partition's leader here.
+                raise GroupRefused(GroupError.NOT_COORDINATOR, str(answer))
+        # A deposed coordinator may not know a subscription, and would report no offsets.
+        await term.confirm(deadline)
+        return offsets, conflicts
+
+    def partitions_of(self, names: Iterable[str]) -> list[PartitionName]:
+        topics = map(self._router.catalog.topic_by_name, names)
+        return [(topic.name, n) for topic in topics if topic for n in range(topic.partitions)]
+
+    def unknown_partitions(self, names: Iterable[PartitionName]) -> Failures:
+        unknown, catalog = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION), self._router.catalog
+        return {
+            (name, partition): unknown
+            for name, partition in names
+            if (topic := catalog.topic_by_name(name)) is None
+            or not 0 <= partition < topic.partitions
+        }
+
+    async def _subscription_ids(
+        self, group: HostedGroup, names: Iterable[PartitionName], deadline: Deadline
+    ) -> dict[str, str | Failure]:
+        async def ensure(name: str) -> str | GroupRefused:
+            is_new = self._offsets.find(group.key, name) is None
+            try:
+                topic, row = await self._offsets.ensure(group.key, name, deadline)
+            except GroupRefused as refused:
+                return refused
+            if is_new:
+                await self._offsets.begin(topic, row, Deadline(deadline.left_s() / 4))
+            return row.subscription_id
+
+        topics = list(dict.fromkeys(topic for topic, _ in names))
+        return dict(zip(topics, await ask_all(topics, ensure), strict=True))
+
+    async def _write(
+        self, term: CoordinatorTerm, group_id: int, request: GroupOffsetRequest, deadline: Deadline
+    ) -> GroupOffset:
+        while True:
+            request.epoch = term.epoch
+            answer = await self._offsets.write(group_id, request, deadline)
+            if answer.has_owner:
+                text = "a native consumer has the partition"
+                raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, text)
+            if answer.epoch <= request.epoch:
+                return answer
+            await term.confirm(deadline)
+            # This node still leads, so the higher epoch is from before a forced recovery of the
+            # controller, which can make terms repeat.
+            if answer.epoch > term.epoch:
+                term.epoch = answer.epoch + 1
+
+    def _group_id(self, name: PartitionName) -> int:
+        if (topic := self._router.catalog.topic_by_name(name[0])) is None:
+            raise GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION)
+        return self._router.group_id(topic, name[1])
+
+    def _lacks_leader(self, name: PartitionName) -> bool:
+        topic = self._router.catalog.topic_by_name(name[0])
+        return topic is not None and self._router.lacks_leader(topic, name[1])

@@ -1,0 +1,379 @@
+"""Implements the membership of one consumer group as a state machine without I/O.
+
+    EMPTY -> JOINING -> SYNCING -> STABLE
+
+A join, a departure or a timeout leads back to JOINING, and from there to EMPTY if no member is
+left. The rules are those of Kafka's classic group protocol.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from node.delivery.kafka_groups.member import GroupMember, JoinReply, SyncReply
+from node.delivery.kafka_groups.model import (
+    GROUP_BYTES_MAX,
+    GROUP_MEMBERS_MAX,
+    INITIAL_DELAY_MS,
+    MEMBER_OVERHEAD_BYTES,
+    GroupDescription,
+    GroupError,
+    GroupJoin,
+    GroupJoined,
+    GroupRefused,
+    GroupState,
+    GroupSync,
+    GroupSynced,
+    MemberClaim,
+)
+from node.v1.groups_pb2 import GroupAssignment, GroupRecord
+
+_GENERATION_MAX = 2**31 - 1
+# This is no longer than the shortest session timeout, so a heartbeat cannot make `due_ms` late.
+_CHECK_EVERY_MS = 5_000
+
+
+class GroupMachine:
+    """Raises GroupRefused for a request that it rejects at once, and answers the others through
+    their `reply`, possibly much later.
+
+    `changes` rises whenever `to_record` must be saved before a client learns the result. The
+    owner calls `expire` when `due_ms` has passed. `room` is how many bytes the group may add.
+    """
+
+    def __init__(self, record: GroupRecord, now_ms: int) -> None:
+        self.generation = record.generation
+        self.protocol_type = record.protocol_type
+        self.members = {
+            row.member_id: GroupMember.from_record(row, record.protocol_type, now_ms)
+            for row in record.members
+        }
+        # All members join at once, so a join must not compute these totals from all the others.
+        self._member_bytes = 0
+        self._supporters: Counter[str] = Counter()  # by protocol
+        for member in self.members.values():
+            self._count(member)
+        self.state = GroupState.STABLE if self.members else GroupState.EMPTY
+        # Members that did not fit into the record are gone, and must release their topics.
+        self.changes = int(bool(record.active_topics) and not self.members)
+        self.due_ms = now_ms
+        self._protocol = record.protocol
+        self._leader_id = record.leader_id
+        self._promised: dict[str, int] = {}  # member ids that are not in use yet, with deadlines
+        self._deadline_ms = now_ms  # of the joins, and afterwards of the syncs
+        self._delayed_until_ms = 0
+        if self.members and not record.is_stable:
+            self._start_rebalance(now_ms)
+
+    def to_record(self) -> GroupRecord:
+        return GroupRecord(
+            generation=self.generation,
+            protocol_type=self.protocol_type,
+            protocol=self._protocol,
+            leader_id=self._leader_id,
+            is_stable=self.state is GroupState.STABLE,
+            members=[member.to_record() for member in self.members.values()],
+            active_topics=sorted(self.active_topics()),
+        )
+
+    def describe(self, name: str) -> GroupDescription:
+        protocol = self._protocol if self.state is GroupState.STABLE else None
+        return GroupDescription(
+            name=name,
+            state=self.state,
+            protocol_type=self.protocol_type,
+            protocol=protocol or "",
+            members=[member.describe(protocol) for member in self.members.values()],
+        )
+
+    def active_topics(self) -> set[str]:
+        return {topic for member in self.members.values() for topic in member.request.topics}
+
+    @property
+    def is_idle(self) -> bool:
+        return self.state is GroupState.EMPTY and not self._promised
+
+    @property
+    def size(self) -> int:
+        return self._member_bytes + MEMBER_OVERHEAD_BYTES * len(self._promised)
+
+    def admit(self, request: GroupJoin, new_id: str, now_ms: int, room: int) -> GroupMember | None:
+        """Checks a join, and returns the member that it continues or replaces."""
+        known = None
+        if not request.member_id:
+            known = self._static_member(request.instance_id)
+        elif request.member_id not in self._promised or request.instance_id is not None:
+            known = self._member(request.member_id, request.instance_id)
+        self._check_protocols(request)
+        is_new = known is None and not request.member_id
+        if is_new and len(self.members) + len(self._promised) >= GROUP_MEMBERS_MAX:
+            text = f"the group has {GROUP_MEMBERS_MAX} members, the maximum"
+            raise GroupRefused(GroupError.GROUP_MAX_SIZE_REACHED, text)
+        self._check_growth(request.size - (known.request.size if known else 0), room)
+        if is_new and request.instance_id is None and request.requires_member_id:
+            self._promised[new_id] = now_ms + request.session_timeout_ms
+            self.due_ms = now_ms
+            raise GroupRefused(GroupError.MEMBER_ID_REQUIRED, member_id=new_id)
+        return known
+
+    def join(
+        self, request: GroupJoin, new_id: str, reply: JoinReply, now_ms: int, room: int
+    ) -> None:
+        """`new_id` becomes the member's id if the request has none."""
+        member = self.admit(request, new_id, now_ms, room)
+        member_id = request.member_id or new_id
+        self.due_ms = now_ms
+        if member is None:
+            self._promised.pop(member_id, None)
+            self.protocol_type = request.protocol_type
+            member = self.members[member_id] = GroupMember(member_id, request, now_ms)
+            self._count(member)
+            if self._delayed_until_ms:
+                self._delayed_until_ms = now_ms + INITIAL_DELAY_MS
+        elif member.member_id != member_id:
+            if (joined := self._replace(member, member_id, request, now_ms)) is not None:
+                return reply(joined)
+        elif self._is_repeat(member, request):
+            member.heard_at_ms = now_ms
+            return reply(self._joined(member))
+        member.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
+        if member.request is not request:
+            self._update(member, replace(request, instance_id=member.request.instance_id))
+        member.join_reply = reply
+        self._start_rebalance(now_ms)
+        self._finish_joins(now_ms)
+
+    def sync(self, request: GroupSync, reply: SyncReply, now_ms: int, room: int) -> None:
+        member = self._current_member(request.claim, now_ms)
+        if request.protocol_type not in (None, self.protocol_type):
+            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        if request.protocol not in (None, self._protocol):
+            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        if self.state is GroupState.JOINING:
+            raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
+        if self.state is GroupState.SYNCING and member.member_id == self._leader_id:
+            self._assign(request, room)
+        member.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
+        member.sync_reply, member.has_synced = reply, True
+        if self.state is GroupState.STABLE:
+            for waiting in [one for one in self.members.values() if one.sync_reply is not None]:
+                synced = GroupSynced(
+                    protocol_type=self.protocol_type,
+                    protocol=self._protocol,
+                    assignment=waiting.assignment.data,
+                )
+                waiting.answer_sync(synced, now_ms)
+
+    def heartbeat(self, claim: MemberClaim, now_ms: int) -> None:
+        self._current_member(claim, now_ms)
+        if self.state is GroupState.JOINING:
+            raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
+
+    def check_commit(self, claim: MemberClaim, now_ms: int) -> None:
+        """Members may commit until the joins are complete, and others while there are none."""
+        if claim.generation < 0 and self.state is GroupState.EMPTY:
+            return
+        self._current_member(claim, now_ms)
+        if self.state is GroupState.SYNCING:
+            raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
+
+    def check_staging(self, claim: MemberClaim, now_ms: int) -> None:
+        """A transaction may name no member at all, and then relies on its id for fencing."""
+        if claim != MemberClaim():
+            self._current_member(claim, now_ms)
+
+    def leave(self, claim: MemberClaim, now_ms: int) -> None:
+        """Removes a member. An instance id alone suffices to name a static one."""
+        if self._promised.pop(claim.member_id, None) is None:
+            static = None if claim.member_id else self._static_member(claim.instance_id)
+            self._remove(static or self._member(claim.member_id, claim.instance_id), now_ms)
+            self._start_rebalance(now_ms)
+        self._finish_joins(now_ms)
+
+    def expire(self, now_ms: int) -> None:
+        """Applies the timeouts that have passed, and sets `due_ms`."""
+        self._promised = {key: at_ms for key, at_ms in self._promised.items() if at_ms > now_ms}
+        is_sync_over = self.state is not GroupState.JOINING and now_ms >= self._deadline_ms
+        expired = [
+            member
+            for member in self.members.values()
+            if (is_sync_over and not member.has_synced)
+            or (member.expires_at_ms is not None and member.expires_at_ms <= now_ms)
+        ]
+        for member in expired:
+            self._remove(member, now_ms)
+        if expired:
+            self._start_rebalance(now_ms)
+        self._finish_joins(now_ms)
+        times = [self._deadline_ms, self._delayed_until_ms, now_ms + _CHECK_EVERY_MS]
+        times += self._promised.values()
+        times += (member.expires_at_ms or 0 for member in self.members.values())
+        self.due_ms = min(at_ms for at_ms in times if at_ms > now_ms)
+
+    def forget_promises(self, member_id: str | None = None) -> None:
+        """Stops waiting for one member id that has not been used yet, or for all."""
+        self._promised = {k: at for k, at in self._promised.items() if member_id not in (None, k)}
+        self.due_ms = 0
+
+    def refuse_waiting(self, error: GroupError, now_ms: int) -> None:
+        for member in self.members.values():
+            member.refuse_waiting(error, now_ms)
+
+    def _static_member(self, instance_id: str | None) -> GroupMember | None:
+        if instance_id is None:
+            return None
+        return next(
+            (m for m in self.members.values() if m.request.instance_id == instance_id), None
+        )
+
+    def _member(self, member_id: str, instance_id: str | None) -> GroupMember:
+        member = self.members.get(member_id)
+        if member is not None and instance_id in (None, member.request.instance_id):
+            return member
+        if self._static_member(instance_id) is not None:
+            raise GroupRefused(GroupError.FENCED_INSTANCE_ID)
+        raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID)
+
+    def _current_member(self, claim: MemberClaim, now_ms: int) -> GroupMember:
+        """Counts the request as a heartbeat."""
+        member = self._member(claim.member_id, claim.instance_id)
+        if claim.generation != self.generation:
+            raise GroupRefused(GroupError.ILLEGAL_GENERATION)
+        member.heard_at_ms = now_ms
+        return member
+
+    def _count(self, member: GroupMember) -> None:
+        self._member_bytes += member.size
+        self._supporters.update(member.request.protocols.keys())
+
+    def _discount(self, member: GroupMember) -> None:
+        self._member_bytes -= member.size
+        for name in member.request.protocols:
+            self._supporters[name] -= 1
+            if not self._supporters[name]:
+                del self._supporters[name]
+
+    def _update(self, member: GroupMember, request: GroupJoin) -> None:
+        self._discount(member)
+        member.request = request
+        self._count(member)
+
+    def _is_shared(self, protocol: str) -> bool:
+        return self._supporters[protocol] == len(self.members)
+
+    def _check_protocols(self, request: GroupJoin) -> None:
+        shared = any(map(self._is_shared, request.protocols))
+        expected_type = self.protocol_type if self.members else request.protocol_type
+        if not shared or not request.protocol_type or request.protocol_type != expected_type:
+            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
+
+    def _check_growth(self, added: int, room: int) -> None:
+        if added > 0 and (added > room or self.size + added > GROUP_BYTES_MAX):
+            text = "the members' metadata would exceed the limit of the group or of all groups"
+            raise GroupRefused(GroupError.GROUP_MAX_SIZE_REACHED, text)
+
+    def _is_repeat(self, member: GroupMember, request: GroupJoin) -> bool:
+        """Returns whether the member only missed a reply. A leader rejoins to reassign."""
+        if list(member.request.protocols.items()) != list(request.protocols.items()):
+            return False
+        is_follower = member.member_id != self._leader_id
+        return self.state is GroupState.SYNCING or (self.state is GroupState.STABLE and is_follower)
+
+    def _replace(
+        self, member: GroupMember, new_id: str, request: GroupJoin, now_ms: int
+    ) -> GroupJoined | None:
+        """Fences a static member's old id. Returns the reply if no rebalance is needed."""
+        member.refuse_waiting(GroupError.FENCED_INSTANCE_ID, now_ms)
+        old_id, old_topics = member.member_id, member.request.topics
+        self.members[new_id] = self.members.pop(old_id)
+        member.member_id, member.heard_at_ms = new_id, now_ms
+        self._update(member, request)
+        self.changes += 1
+        if was_leader := self._leader_id == old_id:
+            self._leader_id = new_id
+        if self.state is not GroupState.STABLE or set(old_topics) != set(request.topics):
+            return None
+        if self._elect_protocol() != self._protocol:
+            return None
+        return replace(self._joined(member), replaced_leader_id=old_id if was_leader else "")
+
+    def _remove(self, member: GroupMember, now_ms: int) -> None:
+        member.refuse_waiting(GroupError.UNKNOWN_MEMBER_ID, now_ms)
+        del self.members[member.member_id]
+        self._discount(member)
+
+    def _start_rebalance(self, now_ms: int) -> None:
+        if self.state is GroupState.JOINING:
+            return
+        if self.state is GroupState.EMPTY:
+            # Consumers tend to start together, and each would cause a rebalance of its own.
+            self._delayed_until_ms = now_ms + INITIAL_DELAY_MS
+        for member in self.members.values():
+            member.answer_sync(GroupRefused(GroupError.REBALANCE_IN_PROGRESS), now_ms)
+        self.state = GroupState.JOINING
+        self._set_deadline(now_ms)
+
+    def _set_deadline(self, now_ms: int) -> None:
+        timeouts = (member.request.rebalance_timeout_ms for member in self.members.values())
+        self._deadline_ms = now_ms + max(1, max(timeouts, default=0))
+        self.due_ms = now_ms
+
+    def _finish_joins(self, now_ms: int) -> None:
+        """Begins the next generation if all members have joined or their time is up."""
+        if self.state is not GroupState.JOINING:
+            return
+        absent = [member for member in self.members.values() if member.join_reply is None]
+        is_waiting = absent or self._promised or now_ms < self._delayed_until_ms
+        if is_waiting and self.members and now_ms < self._deadline_ms:
+            return
+        for member in absent:
+            if member.request.instance_id is None:  # A static member stays for its session.
+                self._remove(member, now_ms)
+        self._delayed_until_ms = 0
+        self._set_deadline(now_ms)
+        present = [key for key, member in self.members.items() if member.join_reply is not None]
+        if self.members and not present:
+            return
+        self.generation = self.generation % _GENERATION_MAX + 1
+        if not self.members:
+            self.state, self._protocol, self._leader_id = GroupState.EMPTY, "", ""
+            self.changes += 1
+            return
+        self.state = GroupState.SYNCING
+        if self._leader_id not in present:
+            self._leader_id = present[0]
+        self._protocol = self._elect_protocol()
+        for member in self.members.values():
+            member.has_synced = member.join_reply is None
+            member.answer_join(self._joined(member), now_ms)
+
+    def _elect_protocol(self) -> str:
+        """Each member votes for its favorite among the protocols that all support."""
+        offers = (member.request.protocols for member in self.members.values())
+        votes = Counter(next(filter(self._is_shared, offer)) for offer in offers)
+        return votes.most_common(1)[0][0]
+
+    def _joined(self, member: GroupMember) -> GroupJoined:
+        shown = self.members.values() if member.member_id == self._leader_id else ()
+        return GroupJoined(
+            member_id=member.member_id,
+            generation=self.generation,
+            protocol_type=self.protocol_type,
+            protocol=self._protocol,
+            leader_id=self._leader_id,
+            members=[one.describe(self._protocol) for one in shown],
+        )
+
+    def _assign(self, request: GroupSync, room: int) -> None:
+        given = [
+            (member, request.assignments.get(member_id, GroupAssignment()))
+            for member_id, member in self.members.items()
+        ]
+        added = sum(new.ByteSize() - member.assignment.ByteSize() for member, new in given)
+        self._check_growth(added, room)
+        self._member_bytes += added
+        for member, assignment in given:
+            member.assignment = assignment
+        self.state = GroupState.STABLE
+        self.changes += 1

@@ -1,0 +1,214 @@
+"""Keeps a group's offsets as the positions of one stream subscription per topic."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from cluster import features
+from cluster.controller.commands import Done
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, of_reply
+from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused
+from node.partition.commands import (
+    DAY_MS,
+    CommandRefused,
+    CommitPositions,
+    GroupMark,
+    PositionCommit,
+    PositionsCommitted,
+    Reason,
+    StageInputs,
+)
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import subscription_settings
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.replica.codec import decode_transaction
+from node.store.replica.local import LocalReplica
+from node.v1.groups_pb2 import GroupOffset, GroupOffsetRequest
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.messaging_pb2 import StartPosition
+
+logger = logging.getLogger(__name__)
+
+OFFSET_RETENTION_MS = 7 * DAY_MS
+_SETTINGS = subscription_settings.stored(
+    admin.SubscriptionConfig(
+        kind=admin.SUBSCRIPTION_KIND_STREAM, idle_expiry_ms=OFFSET_RETENTION_MS
+    )
+)
+
+Offsets = Sequence[GroupOffset | RequestRefused]
+
+
+class GroupOffsets:
+    """Runs on every node, because partition leaders serve its operations. `key` is the escaped
+    name of a group, and `name` the full name of a topic."""
+
+    def __init__(self, router: PartitionRouter, access: CatalogAccess) -> None:
+        self._router = router
+        self._access = access
+        self._catalog = access.catalog
+        self._read = router.offer(
+            "group.read_offset", GroupOffsetRequest, GroupOffset, _read_here, relays=True
+        )
+        self._write = router.offer(
+            "group.write_offset",
+            GroupOffsetRequest,
+            GroupOffset,
+            self._write_here,
+            changes=True,
+            relays=True,
+        )
+
+    def find(self, key: str, name: str) -> tuple[Topic, Subscription] | None:
+        topic = self._catalog.topic_by_name(name)
+        row = topic and self._catalog.subscription_by_name(topic.number, key)
+        return (topic, row) if topic and row and row.kind is SubscriptionKind.STREAM else None
+
+    def is_queue(self, key: str, name: str) -> bool:
+        topic = self._catalog.topic_by_name(name)
+        row = self._catalog.subscription_by_name(topic.number, key) if topic else None
+        return row is not None and row.kind is not SubscriptionKind.STREAM
+
+    def is_kept(self, key: str, name: str) -> bool:
+        """Returns whether the group has a subscription, or may get one from a running restore."""
+        return bool(self.find(key, name) or self._catalog.hidden_topic(name))
+
+    async def ensure(self, key: str, name: str, deadline: Deadline) -> tuple[Topic, Subscription]:
+        """Creates the subscription if it is missing. Raises GroupRefused if it is a queue."""
+        topic = self._access.topic_here(name, None)
+        if self._catalog.subscription_by_name(topic.number, key) is None:
+            await self._create(key, topic, deadline)
+        if (found := self.find(key, name)) is None:
+            raise used_by_others(key, name)
+        return found
+
+    async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> Offsets:
+        """Gives each partition without a position one that says that nothing is committed."""
+        request = GroupOffsetRequest(subscription_id=row.subscription_id, offset=NO_OFFSET)
+        return await self._router.ask_all(topic.group_ids, self._write, request, deadline)
+
+    async def read_all(self, topic: Topic, row: Subscription, deadline: Deadline) -> Offsets:
+        request = GroupOffsetRequest(subscription_id=row.subscription_id)
+        return await self._router.ask_all(topic.group_ids, self._read, request, deadline)
+
+    async def read(self, group_id: int, row: Subscription, deadline: Deadline) -> GroupOffset:
+        request = GroupOffsetRequest(subscription_id=row.subscription_id)
+        return await self._router.ask(group_id, self._read, request, deadline)
+
+    async def write(
+        self, group_id: int, request: GroupOffsetRequest, deadline: Deadline
+    ) -> GroupOffset:
+        return await self._router.ask(group_id, self._write, request, deadline)
+
+    async def delete(self, row: Subscription, deadline: Deadline) -> None:
+        """The partitions drop their positions by themselves."""
+        command = t.DeleteSubscription(subscription_id=row.subscription_id)
+        try:
+            await self._access.command(lambda: command, Done, deadline)
+        except RequestRefused as refused:
+            if refused.reason != "SUBSCRIPTION_NOT_FOUND":
+                raise
+
+    async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
+        start = StartPosition()
+        start.earliest.SetInParent()
+        command = t.CreateSubscription(
+            topic_id=topic.topic_id,
+            name=key,
+            kind=SubscriptionKind.STREAM,
+            settings=_SETTINGS,
+            start=start.SerializeToString(),
+        )
+        try:
+            reply = await self._access.command(lambda: command, t.SubscriptionCreated, deadline)
+        except RequestRefused as refused:
+            if refused.reason != "ALREADY_EXISTS":
+                raise
+        else:
+            if not reply.already_existed:
+                logger.info("created subscription %s of %s for a consumer group", key, topic.name)
+
+    async def _write_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
+        """May be repeated, because the mark makes a repeat void."""
+        machine, subscription_id = local.store.machine, request.subscription_id
+        if not request.sequence and machine.positions.get(subscription_id) is not None:
+            return await _read_here(local, request)
+        version = features.TRANSACTIONS if request.transaction else features.GROUPS
+        await self._router.ensure_machine_version(local, version)
+        position = machine.first_offset if request.offset < 0 else request.offset
+        if position < machine.done_below(subscription_id):
+            local.moves_back()
+        mark = GroupMark(request.epoch, request.sequence, request.offset)
+        commit = PositionCommit(subscription_id, position, None, request.metadata, mark)
+        result = await _propose_commit(local, commit, request.transaction)
+        if not isinstance(result, CommandRefused):
+            return GroupOffset(epoch=request.epoch)
+        if result.reason is Reason.OPERATION_CONFLICT:
+            return GroupOffset(has_owner=True)
+        known = machine.positions.get(subscription_id)
+        epoch = known.mark.epoch if known and known.mark else 0
+        if result.reason is Reason.STALE_GENERATION and epoch > request.epoch:
+            return GroupOffset(epoch=epoch)
+        raise of_reply(result)
+
+
+async def _propose_commit(
+    local: LocalReplica, commit: PositionCommit, transaction: bytes
+) -> object:
+    """Returns CommandRefused if the partition refuses the commit."""
+    stamp = local.store.stamp()
+    if transaction:
+        return await propose(
+            local, StageInputs(stamp, decode_transaction(transaction), (), (commit,))
+        )
+    reply = await propose(local, CommitPositions(stamp, (commit,)))
+    assert isinstance(reply, PositionsCommitted), f"{reply}"
+    return reply.results[0]
+
+
+def used_by_others(key: str, name: str) -> GroupRefused:
+    text = f"subscription {key} of {name} is a queue, or native consumers are using it"
+    return GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
+
+
+def is_automatic(row: Subscription) -> bool:
+    """Returns whether a subscription has the settings with which a group creates it."""
+    return row.settings == _SETTINGS
+
+
+def has_owner(offsets: Offsets) -> bool:
+    """Returns whether a native consumer has one of the partitions that answered."""
+    return any(isinstance(offset, GroupOffset) and offset.has_owner for offset in offsets)
+
+
+def is_staged(offsets: Offsets) -> bool:
+    """Returns whether an open transaction has an offset in one of the partitions that answered."""
+    return any(isinstance(offset, GroupOffset) and offset.is_staged for offset in offsets)
+
+
+def is_unused(offsets: Offsets) -> bool:
+    """Returns whether every partition answered that it has neither an offset nor an owner."""
+    return all(
+        isinstance(offset, GroupOffset)
+        and offset.offset == NO_OFFSET
+        and not (offset.has_owner or offset.is_staged)
+        for offset in offsets
+    )
+
+
+async def _read_here(local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
+    await local.group.read_index()
+    positions = local.store.machine.positions
+    is_staged = positions.is_staged(request.subscription_id)
+    if (known := positions.get(request.subscription_id)) is None:
+        return GroupOffset(offset=NO_OFFSET, is_staged=is_staged)
+    return GroupOffset(
+        offset=known.group_offset,
+        metadata=known.metadata,
+        has_owner=request.subscription_id in positions.owners,
+        is_staged=is_staged,
+    )

@@ -1,0 +1,130 @@
+"""Tracks what a shared session holds in one partition, and merges its settlements into ranges."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
+from typing import Any
+
+from node.base.records.compression import decompressed
+from node.delivery.push.source import Disposition, SourcedMessage
+from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.records_pb2 import RecordBatch
+
+# None stands for records that no consumer has seen.
+_ACTIONS: dict[Disposition | None, dict[str, Any]] = {
+    Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
+    Disposition.REQUEUE: {"release": pb.Release()},
+    Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason="rejected")},
+    Disposition.RETURN: {"release": pb.Release(undelivered=True)},
+    None: {"release": pb.Release(undelivered=True)},
+}
+
+Action = Disposition | str | None  # Text is the reason of a rejection.
+UnsentSettlement = tuple[int, Action, int]  # lease, action, offset
+
+
+@dataclass(slots=True, eq=False)
+class HeldLease:
+    """Is the first half of a receipt; the second is the record's offset."""
+
+    holdings: PartitionHoldings
+    lease_id: int
+    record_bytes: int  # on average
+
+
+class PartitionHoldings:
+    """Sends one Settle at a time, so that settlements take effect in order and grow with load.
+
+    `delivered` counts the records that consumers have yet to settle. `queued` and `confirmed` count
+    settlements since the session began.
+    """
+
+    def __init__(self, partition: int) -> None:
+        self.partition = partition
+        self.is_void = False  # The session has ended.
+        self.delivered = self.queued = self.confirmed = 0
+        self.returned_until = 0  # what `queued` was when a record last returned to the queue
+        self.unsent: deque[UnsentSettlement] = deque()
+        self.in_flight: pb.Settle | None = None
+        self._in_flight_records = 0
+        # While the partition is paused, this is the number of ticks that it has waited.
+        self.paused_ticks: int | None = None
+        self.is_returning = False  # Arrivals would overtake records that were given back.
+        # `queued` before and after some settlements, and what to call if they may be lost.
+        self.watchers: deque[tuple[int, int, Callable[[], None]]] = deque()
+
+    @property
+    def awaits_quiet(self) -> bool:
+        """Whether a pause waits only for the leader's report. Settlements are held back then,
+        because the report would not show which of them it includes."""
+        is_back = self.in_flight is None and self.confirmed >= self.returned_until
+        return is_back and self.paused_ticks is not None
+
+    def messages(self, delivery: wire.Delivery) -> tuple[list[SourcedMessage], int]:
+        """Returns the leased records of a delivery, and their average size."""
+        data = decompressed(delivery.batch)
+        batch, base = RecordBatch.FromString(data), delivery.base_offset
+        records, deltas = batch.records.records, batch.offset_deltas
+        offsets = [base + delta for delta in deltas] if deltas else range(base, base + len(records))
+        lease = HeldLease(self, delivery.lease_id, 0)
+        messages: list[SourcedMessage] = []
+        for leased in delivery.ranges:
+            count = leased.delivery_count
+            chosen = slice(bisect_left(offsets, leased.first), bisect_right(offsets, leased.last))
+            messages += [
+                SourcedMessage(record, count, (lease, offset))
+                for record, offset in zip(records[chosen], offsets[chosen], strict=True)
+            ]
+        lease.record_bytes = len(data) // max(1, len(messages)) + 1
+        return messages, lease.record_bytes
+
+    def next_settle(self) -> pb.Settle:
+        """Moves unsent settlements into `in_flight`. The id of a Settle is its partition."""
+        count = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
+        settle = self.in_flight = pb.Settle(settle_id=self.partition)
+        self.add_settlements(settle, [self.unsent.popleft() for _ in range(count)])
+        return settle
+
+    def add_settlements(
+        self, request: pb.Settle | pb.AckRequest, entries: Iterable[UnsentSettlement]
+    ) -> None:
+        """Adds one settlement for each lease and action to the request."""
+        by_lease: dict[tuple[int, Action], list[int]] = {}
+        for key, same in groupby(entries, itemgetter(0, 1)):
+            by_lease.setdefault(key, []).extend(map(itemgetter(2), same))
+        for (lease_id, action), offsets in by_lease.items():
+            if isinstance(action, str):
+                fields: dict[str, Any] = {"dead_letter": pb.DeadLetter(reason=action)}
+            else:
+                fields = _ACTIONS[action]
+            added = request.settlements.add(partition=self.partition, lease_id=lease_id, **fields)
+            for first, last in _runs(sorted(offsets)):
+                added.ranges.add(first=first, last=last)
+
+    def confirm(self, *, is_lost: bool = False) -> None:
+        """Completes the request in flight. `is_lost` means that a part of it had no effect."""
+        self.in_flight = None
+        self.confirmed += self._in_flight_records
+        for first, _, on_lost in list(self.watchers) if is_lost else ():
+            if first < self.confirmed:
+                on_lost()
+        while self.watchers and self.watchers[0][1] <= self.confirmed:
+            self.watchers.popleft()
+
+
+def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
+    first = last = offsets[0]
+    if offsets[-1] - first >= len(offsets):
+        for offset in offsets:
+            if offset > last + 1:
+                yield first, last
+                first = offset
+            last = offset
+    yield first, offsets[-1]

@@ -1,0 +1,430 @@
+"""Serves the consumers that one node has for a replicated queue."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from node.base.rpc.call import HOLD_S
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.holdings import PartitionHoldings, UnsentSettlement
+from node.delivery.push.roster import ConsumerRoster
+from node.delivery.push.shared_session import BUFFER_BYTES_MAX, SharedSession
+from node.delivery.push.source import (
+    NO_OPTIONS,
+    ConsumerOptions,
+    Disposition,
+    PushReceiver,
+    SourcedMessage,
+)
+from node.delivery.queue.scheduling.lease_ahead import (
+    PROMPT_S,
+    PROMPT_STREAK,
+    TICK_S,
+    LeaseAhead,
+    TickTimer,
+    may_lease_ahead,
+)
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from quorumq.v1.messaging_pb2 import AckRequest
+
+# These bound what is requested at a time for one consumer, and for all of them.
+_CONSUMER_RECORDS_MAX, _CONSUMER_BYTES_MAX, _DEMAND_RECORDS_MAX = 1_000, 1 << 20, 4_000
+_UNKNOWN_RECORD_BYTES = 64 << 10
+_TAKE_S, _TAKE_ATTEMPTS = 0.25, 8
+_QUIESCE_S = 1.0
+_RECOUNT_S = 0.25
+
+
+class ReplicatedSource:
+    """Implements `MessageSource` on a shared session, which its owner opens and replaces.
+
+    Calls only record what has happened. One `_turn` per iteration of the event loop then delivers,
+    adjusts the window and sends settlements. `names` is a request that only names the queue.
+    A source that `is_private` has one consumer at a time.
+    """
+
+    def __init__(
+        self,
+        names: AckRequest,
+        settings: Callable[[], QueueSettings | None],
+        count_ready: Callable[[], Awaitable[int]],
+        wall_ms: Callable[[], int],
+        *,
+        priority: int,
+        is_private: bool = False,
+    ) -> None:
+        self.on_groups: Callable[[], None] | None = None  # for each turn once the queue has some
+        self._is_private = is_private
+        self.roster = ConsumerRoster()
+        self.failure: RequestRefused | None = None
+        self.uses = 0  # The owner compares this to find out whether the source is idle.
+        self.settings = settings
+        self._names = names
+        self._wall_ms = wall_ms
+        self._count_ready = count_ready
+        self._priority = priority
+        self._rotation = self.roster.rotation
+        self._shared: SharedSession | None = None
+        self._ahead = LeaseAhead()
+        self._takers: deque[asyncio.Future[SourcedMessage]] = deque()
+        self._calls = 0  # of `take`
+        self._is_polled = False  # Records are leased ahead for `take`.
+        self._ready = 0  # an estimate for `take`, which includes the buffer
+        self._recount_at = self._taken_at = 0.0
+        self._prompt_takes = 0
+        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        self._loop = asyncio.get_running_loop()
+        self._is_turn_due = self._is_urgent = False
+        self._timer = TickTimer(self._tick)
+
+    # --- consumers -------------------------------------------------------------------------------
+
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        """Ignores the options, which have chosen this source and are those of its session."""
+        self.uses += 1
+        self._follow_settings()
+        self.roster.join(receiver, is_exclusive=is_exclusive)
+        try:
+            await self._until(lambda: receiver not in self.roster.joining)
+            self.roster.check_joined(receiver, self.failure)
+        except BaseException:
+            self.detach(receiver)
+            raise
+
+    def detach(self, receiver: PushReceiver) -> None:
+        self.roster.leave(receiver)
+        if self._shared is not None and not self._rotation:
+            self._give_back(self._shared)
+        self.changed()
+
+    def wake(self, receiver: PushReceiver) -> None:
+        self._rotation.wake(receiver)
+        self.changed()
+
+    async def take(self) -> tuple[SourcedMessage | None, int]:
+        self.uses += 1
+        self._calls += 1
+        if self._loop.time() > self._taken_at + PROMPT_S:
+            self._prompt_takes = 0
+        try:
+            if (message := await self._take_ahead() or await self._take_counted()) is not None:
+                self._count_take()
+            self._ready = max(0, self._ready - 1)
+            return message, self._ready
+        finally:
+            self._calls -= 1
+
+    async def count_ready(self) -> int:
+        return await self._count_ready()
+
+    def holds(self, receipt: Any) -> bool:
+        """Returns whether the message came through the present session of this source."""
+        return self._shared is not None and self._shared.holds(receipt[0].holdings)
+
+    def place_of(self, receipt: Any) -> tuple[int, int]:
+        lease, offset = receipt
+        return lease.holdings.partition, offset
+
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        if disposition is Disposition.COMMITTED or (on_lost and self.settings() is None):
+            on_lost = None
+        if (shared := self._shared) is None:
+            if on_lost is not None and receipts:
+                on_lost()
+            return
+        if on_lost is not None:
+            shared.watch(receipts, on_lost)
+        if disposition is Disposition.COMMITTED:
+            shared.forget(receipts)
+        else:
+            shared.settle(receipts, disposition, reason)
+        if disposition in (Disposition.REQUEUE, Disposition.RETURN):
+            self._give_back(shared)  # These messages come before the buffered ones.
+            if self._rotation.is_single_active or self._is_private:
+                shared.return_arrivals()
+        elif self._rotation:
+            self._ahead.acks += len(receipts)
+        self.changed()
+
+    @contextmanager
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> Iterator[AckRequest | None]:
+        if self.settings() is None:
+            yield None  # The queue was deleted, so nobody can receive these messages again.
+            return
+        by_partition: dict[PartitionHoldings, list[UnsentSettlement]] = {}
+        for lease, offset in receipts:
+            by_partition.setdefault(lease.holdings, []).append(
+                (lease.lease_id, disposition, offset)
+            )
+        if (shared := self._shared) is None or any(one.is_void for one in by_partition):
+            text = "a message has returned to its queue, because this node lost its session there"
+            raise RequestRefused("LEASE_LOST", text)
+        request = AckRequest()
+        request.CopyFrom(self._names)
+        for holdings, entries in by_partition.items():
+            holdings.add_settlements(request, entries)
+        shared.enlisted += len(receipts)
+        self.changed()
+        try:
+            yield request
+        finally:
+            shared.enlisted -= len(receipts)
+            self.changed()
+
+    async def flush(self) -> None:
+        if self._is_polled and self._shared is not None and not self._rotation:
+            self._give_back(self._shared)
+        due = self._shared.settlements() if self._shared is not None else []
+        roster, version = self.roster, self.roster.version
+        self._is_urgent = True
+        await self._until(
+            lambda: (
+                roster.confirmed_version >= version
+                and all(one.is_void or one.confirmed >= count for one, count in due)
+            )
+        )
+        if not self._rotation:  # The node may be about to stop.
+            await self._given_back()
+
+    async def quiesce(self) -> None:
+        """Returns when the leaders count as ready all that no consumer of this node has got."""
+        self._stop_leasing_ahead()
+        await self._settle_all()
+
+    async def _settle_all(self) -> None:
+        if (shared := self._shared) is not None:
+            self._turn()
+            shared.give_back()
+        await self.flush()
+        await self._given_back()
+
+    async def _given_back(self) -> None:
+        if (shared := self._shared) is not None:
+            with suppress(RequestRefused):  # A partition without a leader stays paused.
+                await self._until(lambda: not shared.paused, _QUIESCE_S)
+
+    # --- the owner -------------------------------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        shared = self._shared
+        if self.roster.count or self._calls or self._waiters:
+            return False
+        return shared is None or not (
+            shared.delivered or shared.buffer or shared.paused or shared.settlements()
+        )
+
+    def use_session(self, shared: SharedSession | None) -> None:
+        if self._shared is not None:
+            self._shared.end()
+        self._shared = shared
+        self._stop_leasing_ahead()
+        self.roster.use_session(shared.session if shared else None)
+        self.changed()
+
+    def fail(self, why: RequestRefused) -> None:
+        """Ends the source for good, and cancels its consumers."""
+        self.failure = why
+        self.use_session(None)
+        self.roster.cancel_all(why)
+
+    def changed(self) -> None:
+        if not self._is_turn_due:
+            self._is_turn_due = True
+            self._loop.call_soon(self._turn)
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def _turn(self) -> None:
+        self._is_turn_due = False
+        if (shared := self._shared) is not None:
+            if shared.buffer and not self._give_back_overdue(shared):
+                self._deliver(shared)
+                shared.note_waiting()
+            is_wanted = self._is_polled or self._rotation
+            if shared.buffer and (shared.is_node_full or not (is_wanted and shared.waits_until_ms)):
+                self._give_back(shared)
+            # The window comes first, because it decides whether acknowledgements renew credit.
+            shared.request(self._demand(shared))
+            if shared.paused:
+                shared.resume_quiet()
+            # While records are leased ahead, acknowledgements can wait to share a Raft entry.
+            if 2 * shared.unsent >= self._ahead.records or self._is_urgent:
+                shared.send_settlements()
+                self._is_urgent = self._is_urgent and shared.unsent > 0
+            if self._ahead.acks or self._ahead.records or shared.buffer or shared.paused:
+                self._timer.start()
+            if self.on_groups is not None and shared.session.has_groups:
+                self.on_groups()
+        # The next single active consumer must not start before this one's messages are back.
+        is_leaving = self._rotation.is_single_active and not self.roster.count
+        if not (is_leaving and shared is not None and shared.paused):
+            self.roster.sync()
+        for waiter, is_done in self._waiters.items():
+            if not waiter.done() and (self.failure is not None or is_done()):
+                waiter.set_result(None)
+
+    def _deliver(self, shared: SharedSession) -> None:
+        buffer, choose = shared.buffer, self._rotation.next
+        while buffer and self._takers and not self.roster.is_reserved:
+            self._takers.popleft().set_result(shared.pop())
+        acknowledged = []
+        while buffer and (receiver := choose()) is not None:
+            message = shared.pop()
+            receiver.deliver(message)
+            if receiver.is_auto_ack:
+                acknowledged.append(message.receipt)
+        if acknowledged:
+            shared.settle(acknowledged, Disposition.ACKNOWLEDGE)
+            self._ahead.acks += len(acknowledged)
+
+    def _demand(self, shared: SharedSession) -> int:
+        """Returns how many records to request. Their size is estimated from the last ones."""
+        size = shared.record_bytes or _UNKNOWN_RECORD_BYTES
+        each_max = max(1, min(_CONSUMER_RECORDS_MAX, _CONSUMER_BYTES_MAX // size))
+        room = self._rotation.room(each_max, _DEMAND_RECORDS_MAX)
+        ahead = self._ahead.records if self._is_polled or self._rotation else 0
+        if self._is_polled and ahead:
+            # Otherwise each message would raise the window, and its acknowledgement lower it.
+            ahead -= shared.delivered % (ahead // 2)
+        return room + len(self._takers) + ahead
+
+    def _tick(self) -> None:
+        if (shared := self._shared) is None:
+            return
+        records_max = BUFFER_BYTES_MAX // 2 // (shared.record_bytes or _UNKNOWN_RECORD_BYTES)
+        self._ahead.tick(records_max if self._follow_settings() else 0)
+        self._is_polled &= self._ahead.records > 0
+        if shared.tick():
+            self._give_back(shared)
+        self._is_urgent = True
+        self._turn()
+
+    def _give_back(self, shared: SharedSession) -> None:
+        self._stop_leasing_ahead()
+        shared.request(self._demand(shared))
+        shared.give_back()
+
+    def _give_back_overdue(self, shared: SharedSession) -> bool:
+        """Gives the buffer back if a record may have expired there, and returns whether it did."""
+        if (
+            is_overdue := shared.waits_until_ms < math.inf
+            and shared.waits_until_ms <= self._wall_ms()
+        ):
+            self._give_back(shared)
+        return is_overdue
+
+    def _stop_leasing_ahead(self) -> None:
+        self._ahead.stop()
+        self._is_polled, self._prompt_takes = False, 0
+
+    def _follow_settings(self) -> bool:
+        """Returns whether records may be leased ahead."""
+        if (settings := self.settings()) is None:
+            return False
+        self._rotation.is_single_active = settings.single_active_consumer
+        return not self._priority and may_lease_ahead(settings)
+
+    # --- polling ---------------------------------------------------------------------------------
+
+    def _count_take(self) -> None:
+        """Starts leasing ahead for a prompt caller, whose rate the Raft rounds have kept low."""
+        self._taken_at = self._loop.time()
+        self._ahead.acks += 1
+        self._prompt_takes += 1
+        is_prompt = self._prompt_takes >= PROMPT_STREAK
+        if is_prompt and not self._ahead.records and self._follow_settings():
+            self._ahead.start()
+        self.changed()
+
+    async def _take_ahead(self) -> SourcedMessage | None:
+        """Returns a record that is leased ahead. The last one of a queue is counted instead."""
+        shared = self._shared
+        if shared is None or not self._ahead.records or self._ready <= 1:
+            return None
+        self._is_polled = True
+        if self._loop.time() >= self._recount_at:
+            await self._recount()
+        if not (shared.buffer or self._rotation):
+            with suppress(RequestRefused):
+                await self._until(lambda: bool(shared.buffer), TICK_S)
+        shared.note_waiting()
+        if not shared.buffer or self._ready <= 1 or self.roster.is_reserved:
+            return None
+        return None if self._give_back_overdue(shared) else shared.pop()
+
+    async def _take_counted(self) -> SourcedMessage | None:
+        """Counts the queue exactly, and leases a record if it has one."""
+        while True:
+            if self._ahead.records:
+                self._stop_leasing_ahead()
+            await self._settle_all()
+            if ready := await self._recount():
+                break
+            if not self._is_polled:  # Otherwise another call has begun to lease ahead.
+                return None
+        if self.roster.is_reserved:
+            return None
+        message = await self._take_one()
+        self._ready = ready
+        return message
+
+    async def _recount(self) -> int:
+        self._recount_at = self._loop.time() + _RECOUNT_S
+        ready = await self._count_ready()
+        self._ready = ready + (len(self._shared.buffer) if self._shared is not None else 0)
+        return self._ready
+
+    async def _take_one(self) -> SourcedMessage | None:
+        """Waits for a record as long as some are ready, since other consumers compete for them."""
+        taker: asyncio.Future[SourcedMessage] = self._loop.create_future()
+        self._takers.append(taker)
+        try:
+            is_last = False
+            for _ in range(_TAKE_ATTEMPTS):
+                with suppress(RequestRefused):
+                    await self._until(taker.done, _TAKE_S)
+                if taker.done() or is_last or (self._shared and self._shared.session.is_standby):
+                    break
+                # The last record may be on its way here, so one more wait follows.
+                is_last = not await self._count_ready()
+        except BaseException:
+            if taker.done():
+                self.settle([taker.result().receipt], Disposition.REQUEUE)
+            raise
+        finally:
+            if not taker.done():
+                self._takers.remove(taker)
+                self.changed()
+        return taker.result() if taker.done() else None
+
+    async def _until(self, is_done: Callable[[], bool], within_s: float = HOLD_S) -> None:
+        """Returns when the condition holds or the source has failed. Raises RequestRefused."""
+        if self.failure is not None or is_done():
+            return
+        waiter: asyncio.Future[None] = self._loop.create_future()
+        self._waiters[waiter] = is_done
+        self.changed()
+        try:
+            async with asyncio.timeout(within_s):
+                await waiter
+        except TimeoutError:
+            raise RequestRefused("NO_LEADER", "the queue's leader has not answered") from None
+        finally:
+            del self._waiters[waiter]

@@ -1,0 +1,260 @@
+"""Holds the leases of all consumers of one queue on this node, in one broker session."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from node.delivery.push.holdings import Action, PartitionHoldings
+from node.delivery.push.source import Disposition, SourcedMessage
+from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
+from node.delivery.queue.session.session import ConsumeSession
+from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX, QueueSettings
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+
+BUFFER_BYTES_MAX = 4 << 20
+NODE_BUFFER_BYTES_MAX = 64 << 20
+# A pause waits at most this many ticks for the leader to account for its leases.
+_PAUSED_TICKS_MAX = 40
+_REASON_BYTES_MAX = 1_000
+_SUCCESSES = pb.SETTLEMENT_OUTCOME_SETTLED, pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED
+
+
+@dataclass(slots=True)
+class BufferedBytes:
+    """Counts the records that wait for a consumer in all shared sessions of a node."""
+
+    total: int = 0
+
+
+class SharedSession:
+    """Buffers leased records until a consumer takes them, and then keeps only their number.
+
+    Records that nobody takes are given back without counting as delivered. A partition is paused
+    until its leader has all returned records again, so that later ones cannot overtake them.
+    `changed` is called whenever a leader has answered.
+    """
+
+    def __init__(
+        self,
+        session: ConsumeSession,
+        node_bytes: BufferedBytes,
+        changed: Callable[[], None],
+        settings: Callable[[], QueueSettings | None],
+    ) -> None:
+        self.session = session
+        self.buffer: deque[SourcedMessage] = deque()
+        self.buffered_bytes = 0
+        self.record_bytes = 0  # the recent average size of a record
+        self.delivered = 0  # and not settled yet
+        self.enlisted = 0  # those of them that a transaction is settling
+        self.unsent = 0  # settlements
+        self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
+        self.paused: dict[int, PartitionHoldings] = {}
+        self._node_bytes = node_bytes
+        self._changed = changed
+        self._partitions: dict[int, PartitionHoldings] = {}
+        self._window = 0
+        self._may_have_surplus = False  # The window has shrunk since the last `give_back`.
+        self._has_room = asyncio.Event()
+        self._settings = settings
+        self._waiting_time = WaitingTime()
+        self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
+
+    async def receive(self, event: wire.ConsumeResponse) -> None:
+        """Takes an event of the session. It blocks the leaders' links while the buffer is full."""
+        if event.HasField("delivery"):
+            self._arrived(event.delivery)
+        elif event.HasField("settled"):
+            self._settled(event.settled)
+        else:
+            return
+        self._changed()
+        while self.buffered_bytes > BUFFER_BYTES_MAX:
+            self._has_room.clear()
+            await self._has_room.wait()
+
+    def pop(self) -> SourcedMessage:
+        """Removes the next record from the buffer, for a consumer that will settle it."""
+        message = self.buffer.popleft()
+        lease = message.receipt[0]
+        lease.holdings.delivered += 1
+        self.delivered += 1
+        self._waiting_time.taken += 1
+        self.buffered_bytes -= lease.record_bytes
+        self._node_bytes.total -= lease.record_bytes
+        return message
+
+    def settle(self, receipts: Sequence[Any], disposition: Disposition, reason: str = "") -> None:
+        is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
+        action: Action = disposition
+        if reason and disposition is Disposition.REJECT:
+            action = reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
+        for lease, offset in receipts:
+            holdings = lease.holdings
+            if not holdings.is_void:
+                holdings.unsent.append((lease.lease_id, action, offset))
+                holdings.delivered -= 1
+                holdings.queued += 1
+                self.delivered -= 1
+                self.unsent += 1
+                if is_requeued:
+                    holdings.returned_until = holdings.queued
+                    self._pause(holdings)
+
+    def holds(self, holdings: PartitionHoldings) -> bool:
+        return self._partitions.get(holdings.partition) is holdings
+
+    def watch(self, receipts: Sequence[Any], on_lost: Callable[[], None]) -> None:
+        """Calls back if the settlements of these records, which must follow, may have no effect."""
+        for holdings, count in Counter(lease.holdings for lease, _ in receipts).items():
+            if holdings.is_void:
+                on_lost()
+            else:
+                holdings.watchers.append((holdings.queued, holdings.queued + count, on_lost))
+
+    def forget(self, receipts: Sequence[Any]) -> None:
+        """Stops counting records that a transaction has settled."""
+        for lease, _ in receipts:
+            if not lease.holdings.is_void:
+                lease.holdings.delivered -= 1
+                self.delivered -= 1
+
+    def give_back(self) -> None:
+        """Returns the buffered records, and recalls credit that no consumer has room for."""
+        for partition in self.session.partitions if self._may_have_surplus else ():
+            self._pause(self._holdings(partition))
+        self._may_have_surplus = False
+        messages, self.buffer = self.buffer, deque()
+        self._waiting_time.taken += len(messages)
+        self.note_waiting()
+        self._count(-self.buffered_bytes)
+        self._return(messages)
+
+    def note_waiting(self) -> None:
+        """Updates `waits_until_ms` for the new records that no consumer has taken at once."""
+        if not self.buffer:
+            self.waits_until_ms = math.inf
+        elif self._arrivals and (settings := self._settings()) is not None:
+            for delivery, messages in self._arrivals:
+                records = [message.record for message in messages]
+                until_ms = waits_until_ms(delivery, records, settings)
+                self.waits_until_ms = min(self.waits_until_ms, until_ms)
+        self._arrivals.clear()
+
+    def return_arrivals(self) -> None:
+        """Gives back the records that are on their way from paused partitions, too."""
+        for holdings in self.paused.values():
+            holdings.is_returning = True
+
+    def request(self, records: int) -> None:
+        """Sets how many records are wanted besides those that consumers hold.
+
+        A leader frees the credit of enlisted records before their consumer has room for more.
+        """
+        window = min(max(0, self.delivered - self.enlisted) + records, LEASED_RECORDS_MAX)
+        if window != self._window:
+            self._may_have_surplus |= window < self._window
+            self._window = window
+            self.session.set_window(window)
+        if self.buffered_bytes <= BUFFER_BYTES_MAX:
+            self._has_room.set()
+
+    def send_settlements(self) -> None:
+        for holdings in self._partitions.values():
+            if holdings.unsent and holdings.in_flight is None and not holdings.awaits_quiet:
+                self.unsent -= len(holdings.unsent)
+                self.session.settle(holdings.next_settle())
+                self.unsent += len(holdings.unsent)
+
+    def resume_quiet(self) -> None:
+        """Resumes the paused partitions from which no more records are on their way."""
+        for partition, holdings in list(self.paused.items()):
+            if holdings.awaits_quiet and (
+                self.session.is_quiet(partition, held=holdings.delivered + len(holdings.unsent))
+                or (holdings.paused_ticks or 0) > _PAUSED_TICKS_MAX
+            ):
+                del self.paused[partition]
+                holdings.paused_ticks, holdings.is_returning = None, False
+                self.session.pause(partition, False)
+
+    def tick(self) -> bool:
+        """Returns whether records have waited for two ticks, or for one in which none was taken."""
+        for holdings in self.paused.values():
+            holdings.paused_ticks = (holdings.paused_ticks or 0) + 1 if holdings.awaits_quiet else 0
+        return self._waiting_time.tick(len(self.buffer))
+
+    def settlements(self) -> list[tuple[PartitionHoldings, int]]:
+        """Returns the partitions with unconfirmed settlements, and the count each must reach."""
+        return [
+            (one, one.queued) for one in self._partitions.values() if one.confirmed < one.queued
+        ]
+
+    @property
+    def is_node_full(self) -> bool:
+        return self._node_bytes.total > NODE_BUFFER_BYTES_MAX
+
+    def end(self) -> None:
+        """Forgets all leases. Their records return to the queue with the end of the session."""
+        self.buffer.clear()
+        self._count(-self.buffered_bytes)
+        self.paused.clear()
+        for holdings in self._partitions.values():
+            holdings.is_void = True
+            holdings.unsent.clear()
+            while holdings.watchers:
+                on_lost = holdings.watchers.popleft()[2]
+                if self._settings() is not None:
+                    on_lost()
+
+    def _holdings(self, partition: int) -> PartitionHoldings:
+        if (holdings := self._partitions.get(partition)) is None:
+            holdings = self._partitions[partition] = PartitionHoldings(partition)
+        return holdings
+
+    def _arrived(self, delivery: wire.Delivery) -> None:
+        holdings = self._holdings(delivery.partition)
+        messages, record_bytes = holdings.messages(delivery)
+        self.record_bytes = max(record_bytes, (self.record_bytes + record_bytes) // 2)
+        if holdings.is_returning:
+            self._return(messages)
+        else:
+            self.buffer += messages
+            self._arrivals.append((delivery, messages))
+            self._count(record_bytes * len(messages))
+
+    def _settled(self, settled: pb.Settled) -> None:
+        holdings = self._partitions[settled.settle_id]
+        assert holdings.in_flight is not None
+        errors = [result.error for result in settled.results if result.HasField("error")]
+        if any(error.retriable or not error.outcome_known for error in errors):
+            self.session.settle(holdings.in_flight, is_repeat=True)
+        else:
+            is_watched = bool(holdings.watchers) and self._settings() is not None
+            outcomes = (result.outcome for result in settled.results)
+            holdings.confirm(is_lost=is_watched and any(n not in _SUCCESSES for n in outcomes))
+
+    def _return(self, messages: Sequence[SourcedMessage]) -> None:
+        for _, _, (lease, offset) in messages:
+            holdings = lease.holdings
+            if not holdings.is_returning:
+                holdings.is_returning = True
+                self._pause(holdings)
+            holdings.unsent.append((lease.lease_id, None, offset))
+            holdings.returned_until = holdings.queued = holdings.queued + 1
+        self.unsent += len(messages)
+
+    def _pause(self, holdings: PartitionHoldings) -> None:
+        if holdings.paused_ticks is None:
+            holdings.paused_ticks = 0
+            self.paused[holdings.partition] = holdings
+            self.session.pause(holdings.partition, True)
+
+    def _count(self, size: int) -> None:
+        self.buffered_bytes += size
+        self._node_bytes.total += size

@@ -1,0 +1,122 @@
+"""Defines what replicated and in-memory queues offer to the consumers of protocol adapters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol
+
+from node.base.rpc.errors import RequestRefused
+from quorumq.v1.messaging_pb2 import AckRequest
+from quorumq.v1.records_pb2 import Record
+
+
+class SourcedMessage(NamedTuple):
+    """Holds one delivery. Only its source can read `receipt`, which must not keep the body alive
+    unless the source stores it anyway."""
+
+    record: Record
+    delivery_count: int  # 1 at first
+    receipt: Any
+
+
+class Disposition(Enum):
+    """Says what becomes of a delivered message."""
+
+    ACKNOWLEDGE = auto()
+    REQUEUE = auto()  # It returns to its former place, and counts as delivered.
+    RETURN = auto()  # The same, but the client never saw it, so it does not count.
+    REJECT = auto()  # It is dead-lettered or dropped.
+    COMMITTED = auto()  # A transaction has settled it; see `MessageSource.enlist`.
+
+
+class ConsumerOptions(NamedTuple):
+    """Restricts what a consumer receives, or what the others do.
+
+    While a queue has consumers that take over, only the oldest of them receives messages. Its
+    successor begins once its messages are settled.
+    """
+
+    selector: str = ""
+    takes_over: bool = False
+
+
+NO_OPTIONS = ConsumerOptions()
+
+
+class ConsumerConflict(RequestRefused):
+    """Reports that an exclusive consumer would not be the only one of its queue."""
+
+    def __init__(self) -> None:
+        super().__init__("OPERATION_CONFLICT", "the queue is in exclusive use")
+
+
+class PushReceiver(Protocol):
+    """Represents a consumer. Its methods never call the source back before they return."""
+
+    priority: int  # Higher ones are served as long as they have room.
+    is_auto_ack: bool  # The source acknowledges each message as it delivers it.
+
+    def room(self) -> int:
+        """Returns how many messages it accepts now. Any delivery may reduce this to 0."""
+
+    def deliver(self, message: SourcedMessage) -> None:
+        """Takes a message, for which `room` has just been positive."""
+
+    def cancelled(self, why: RequestRefused) -> None:
+        """Learns that the source has detached it, usually because the queue was deleted."""
+
+
+class MessageSource(Protocol):
+    """Represents a queue on this node. Its receivers take turns."""
+
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        """Adds a consumer, or raises RequestRefused. Deliveries begin with the first `wake`."""
+
+    def detach(self, receiver: PushReceiver) -> None:
+        """Removes a consumer, if it is attached. Its messages can still be settled."""
+
+    def wake(self, receiver: PushReceiver) -> None:
+        """Notes that the receiver's room may have changed other than by a delivery."""
+
+    async def take(self) -> tuple[SourcedMessage | None, int]:
+        """Returns the next message, which has to be settled, and how many others are ready."""
+
+    async def count_ready(self) -> int:
+        """Returns how many messages wait for a consumer. Raises RequestRefused."""
+
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        """Settles messages in the background. It does nothing if the queue is gone.
+
+        `reason` explains a rejection. If some of the messages may have returned to their queue
+        instead, `on_lost` is called, perhaps repeatedly, before a later `flush` returns.
+        """
+
+    def place_of(self, receipt: Any) -> tuple[int, int]:
+        """Returns a partition and a number in it, which all deliveries of the message share."""
+
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> AbstractContextManager[AckRequest | None]:
+        """Lends at most SETTLEMENTS_MAX messages to a transaction that is about to commit.
+
+        The context has the request that acknowledges or rejects them, or None if the queue is in
+        memory or gone. Call `settle` afterwards in any case, with COMMITTED if the request has
+        taken effect. Raises RequestRefused with LEASE_LOST if they have returned to their queue.
+        """
+
+    async def quiesce(self) -> None:
+        """Returns when others can receive all that no consumer of this source has got."""
+
+    async def flush(self) -> None:
+        """Returns when earlier calls of `settle` and `detach` are in effect on all nodes."""

@@ -1,0 +1,244 @@
+"""Owns the shared sessions of a node, and replaces those that are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from enum import Enum, auto
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from cluster.tasks import TaskGroup
+from node.base.records.ingest import PRIORITY_MAX
+from node.base.rpc.call import Send
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.replicated import ReplicatedSource
+from node.delivery.push.shared_session import BufferedBytes, SharedSession
+from node.delivery.push.source import ConsumerOptions, MessageSource
+from node.delivery.push.ungrouped import MovableSource, UngroupedConsumers
+from node.delivery.queue.session.session import ConsumeSession
+from node.log.read.request import MESSAGE_BYTES_MAX
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.records_pb2 import CODEC_ZSTD
+
+logger = logging.getLogger(__name__)
+
+# The consumers of a dead node cannot resume its sessions, so their messages return early.
+SESSION_TIMEOUT_MS = 10_000
+_HEARTBEAT_S = 1.0
+_RETRY_S = 0.1
+# Delivered records occupy no memory here, and a full buffer blocks the links instead.
+_WINDOW_BYTES = 1 << 50
+
+# So many consumers of a queue with message groups get their own sessions before it has seen a key.
+PRIVATE_SESSIONS_MAX = 8
+
+
+class SessionRole(Enum):
+    SHARED = auto()
+    UNGROUPED = auto()  # It is shared until the queue has message groups.
+    PRIVATE = auto()  # It has one consumer at a time.
+    TAKEOVER = auto()  # It has one consumer, which takes over.
+
+
+OpenShared = Callable[
+    [pb.OpenSession, Send[wire.ConsumeResponse], SessionRole],
+    AbstractAsyncContextManager[ConsumeSession],
+]
+
+
+class QueueIdentity(Protocol):
+    """Names a queue subscription."""
+
+    @property
+    def topic(self) -> str: ...
+    @property
+    def topic_id(self) -> str: ...
+    @property
+    def subscription(self) -> str: ...
+    @property
+    def subscription_id(self) -> str: ...
+
+
+class _Kind(NamedTuple):
+    """Holds what the consumers of one source have in common."""
+
+    priority: int
+    selector: str
+    role: SessionRole
+
+
+class ReplicatedSources:
+    """Keeps a source for each queue and kind of consumer, until it has been idle for a while.
+
+    Leaders give message groups and takeovers to sessions, so such a consumer has its own source.
+    """
+
+    def __init__(
+        self,
+        open_session: OpenShared,
+        settings_of: Callable[[str], QueueSettings | None],
+        wall_ms: Callable[[], int],
+        tasks: TaskGroup,
+    ) -> None:
+        self.buffered = BufferedBytes()
+        self._open_session = open_session
+        self._settings_of = settings_of
+        self._wall_ms = wall_ms
+        self._tasks = tasks
+        self._sources: dict[str, dict[_Kind, list[ReplicatedSource]]] = {}  # by subscription
+        self._ungrouped: dict[ReplicatedSource, UngroupedConsumers] = {}
+
+    def of(
+        self,
+        queue: QueueIdentity,
+        count_ready: Callable[[], Awaitable[int]],
+        *,
+        priority: int = 0,
+        options: ConsumerOptions | None = None,
+    ) -> MessageSource:
+        """Returns a source, on which the caller must call `attach` at once, or `take` if it has
+        given no options."""
+        settings = self._settings_of(queue.subscription_id)
+        is_single_active = settings is not None and settings.single_active_consumer
+        priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
+        kind = _Kind(priority, options.selector if options else "", SessionRole.SHARED)
+        find = partial(self._find, queue, count_ready)
+        if options is not None and options.takes_over:
+            return find(kind._replace(role=SessionRole.TAKEOVER))
+        if options is None or settings is None or is_single_active or not settings.message_groups:
+            return find(kind)
+        private = kind._replace(role=SessionRole.PRIVATE)
+        known = self._sources.get(queue.subscription_id, {}).get(private, [])
+        if len(known) < PRIVATE_SESSIONS_MAX or any(one.is_idle for one in known):
+            return find(private)
+        shared = find(kind._replace(role=SessionRole.UNGROUPED))
+        if (consumers := self._ungrouped.get(shared)) is None:
+            consumers = UngroupedConsumers(shared, partial(find, private), self._tasks)
+            self._ungrouped[shared] = consumers
+        return find(private) if consumers.has_groups else MovableSource(consumers)
+
+    def _find(
+        self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], kind: _Kind
+    ) -> ReplicatedSource:
+        """Returns a source of this kind that can take another consumer, or else a new one."""
+        subscription_id, role = queue.subscription_id, kind.role
+        is_private = role in (SessionRole.PRIVATE, SessionRole.TAKEOVER)
+        # The age of a session that takes over is its consumer's place in line.
+        if role is not SessionRole.TAKEOVER:
+            for source in self._sources.get(subscription_id, {}).get(kind, []):
+                if not is_private or source.is_idle:
+                    return source
+        names = pb.AckRequest(
+            topic=queue.topic,
+            topic_id=queue.topic_id,
+            subscription=queue.subscription,
+            subscription_id=subscription_id,
+        )
+        settings = partial(self._settings_of, subscription_id)
+        source = ReplicatedSource(
+            names,
+            settings,
+            count_ready,
+            self._wall_ms,
+            priority=kind.priority,
+            is_private=is_private,
+        )
+        request = pb.OpenSession(
+            topic=queue.topic,
+            topic_id=queue.topic_id,
+            subscription=queue.subscription,
+            subscription_id=subscription_id,
+            session_timeout_ms=SESSION_TIMEOUT_MS,
+            window_bytes=_WINDOW_BYTES,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+            lease_ms=0,
+            accept_codecs=[CODEC_ZSTD],
+            priority=kind.priority,
+            selector=kind.selector,
+        )
+        self._tasks.start(
+            self._run(source, request, kind), name=f"shared session {subscription_id}"
+        )
+        self._sources.setdefault(subscription_id, {}).setdefault(kind, []).append(source)
+        return source
+
+    async def quiesce(self, subscription_id: str) -> None:
+        kinds = self._sources.get(subscription_id, {}).values()
+        for source in [one for sources in kinds for one in sources]:
+            await source.quiesce()
+
+    async def _run(self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind) -> None:
+        why = RequestRefused("NODE_DRAINING", "the node is shutting down")
+        try:
+            while source.failure is None:
+                if (refused := await self._run_session(source, request, kind)) is not None:
+                    why = refused
+                    break
+                await asyncio.sleep(_RETRY_S)
+                if source.is_idle:
+                    break
+        finally:
+            self._retire(source, request, kind, why)
+
+    async def _run_session(
+        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind
+    ) -> RequestRefused | None:
+        """Returns an error if no session can be opened any more."""
+        shared: SharedSession | None = None
+
+        async def receive(event: wire.ConsumeResponse) -> None:
+            assert shared is not None
+            if event.HasField("opened"):
+                source.use_session(shared)
+            elif source.failure is None:
+                await shared.receive(event)
+
+        try:
+            async with self._open_session(request, receive, kind.role) as session:
+                shared = SharedSession(session, self.buffered, source.changed, source.settings)
+                session.on_change = source.changed
+                try:
+                    await session.run(self._keep_alive(source, request, kind))
+                finally:
+                    source.use_session(None)
+        except RequestRefused as refused:
+            if shared is None:
+                return None if refused.error.retriable else refused
+            logger.info("the shared session of %s has ended: %s", request.topic, refused)
+            if self._settings_of(request.subscription_id) is not None:
+                # Other partitions would keep its records and its consumers until the timeout.
+                with suppress(RequestRefused):
+                    await shared.session.close_everywhere()
+            if refused.reason == "QUOTA" and kind.selector and not source.roster.rotation:
+                return refused  # The consumers that wait to join learn why they cannot.
+        return None
+
+    async def _keep_alive(
+        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind
+    ) -> AsyncIterator[pb.ConsumeRequest]:
+        uses = -1
+        while not (source.is_idle and source.uses == uses):
+            uses = source.uses
+            await asyncio.sleep(_HEARTBEAT_S)
+            yield pb.ConsumeRequest(heartbeat=pb.Heartbeat())
+        closed = RequestRefused("SESSION_EXPIRED", "the session is closed")
+        self._retire(source, request, kind, closed)
+        yield pb.ConsumeRequest(close=pb.CloseSession())
+
+    def _retire(
+        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind, why: RequestRefused
+    ) -> None:
+        if source.failure is None:
+            by_kind = self._sources[request.subscription_id]
+            by_kind[kind].remove(source)
+            self._ungrouped.pop(source, None)
+            if not by_kind[kind]:
+                del by_kind[kind]
+            if not by_kind:
+                del self._sources[request.subscription_id]
+            source.fail(why)

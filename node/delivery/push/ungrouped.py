@@ -1,0 +1,166 @@
+"""Lets the consumers of a queue with message groups share a session until a group appears.
+
+Most such queues never see a key, and a session for each of a thousand consumers is expensive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
+from typing import Any
+
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.replicated import ReplicatedSource
+from node.delivery.push.source import (
+    NO_OPTIONS,
+    ConsumerOptions,
+    Disposition,
+    PushReceiver,
+    SourcedMessage,
+)
+from quorumq.v1.messaging_pb2 import AckRequest
+
+_MOVES_AT_ONCE = 32
+_RETRY_S = 0.25
+
+
+class UngroupedConsumers:
+    """Moves the consumers of `shared` to sources of their own, once a leader reports a group.
+
+    That leader gives the shared session nothing more. `open_private` returns a source on which
+    `attach` must be called at once.
+    """
+
+    def __init__(
+        self,
+        shared: ReplicatedSource,
+        open_private: Callable[[], ReplicatedSource],
+        tasks: TaskGroup,
+    ) -> None:
+        self.shared = shared
+        self.open_private = open_private
+        self.members: dict[MovableSource, None] = {}
+        self.has_groups = False
+        self._tasks = tasks
+        self._is_moving = False
+        shared.on_groups = self._groups_appeared
+
+    def _groups_appeared(self) -> None:
+        self.has_groups = True
+        if self.members and not self._is_moving:
+            self._is_moving = True
+            with suppress(TaskGroupClosing):
+                self._tasks.start(self._move_all(), name="move consumers")
+
+    async def _move_all(self) -> None:
+        try:
+            while some := list(islice(self.members, _MOVES_AT_ONCE)):
+                if not all(await asyncio.gather(*(member.move() for member in some))):
+                    await asyncio.sleep(_RETRY_S)
+        finally:
+            self._is_moving = False
+
+
+class MovableSource:
+    """Implements `MessageSource` for one consumer, whose messages may come from two sessions."""
+
+    def __init__(self, consumers: UngroupedConsumers) -> None:
+        self._consumers = consumers
+        self._current = self._shared = consumers.shared
+        self._joining: ReplicatedSource | None = None
+        self._receiver: PushReceiver | None = None
+
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        if is_exclusive:  # It could not be in two sessions while it moves.
+            self._current = self._consumers.open_private()
+        self._receiver = receiver
+        await self._current.attach(receiver, is_exclusive=is_exclusive)
+        if self._receiver is not None and not is_exclusive:
+            self._consumers.members[self] = None
+            self._shared.changed()
+
+    async def move(self) -> bool:
+        """Returns False if it has to be tried again. The consumer joins before it leaves, because
+        a queue may be deleted with its last consumer."""
+        if (receiver := self._receiver) is None:
+            return True
+        private = self._joining = self._consumers.open_private()
+        try:
+            await private.attach(receiver, is_exclusive=False)
+        except RequestRefused as refused:
+            if self._receiver is not None and not refused.error.retriable:
+                self.detach(receiver)
+                receiver.cancelled(refused)
+            return self._receiver is None
+        finally:
+            self._joining = None
+        if self._receiver is not None:
+            del self._consumers.members[self]
+            self._shared.detach(receiver)
+            self._current = private
+            private.wake(receiver)
+        return True
+
+    def detach(self, receiver: PushReceiver) -> None:
+        self._receiver = None
+        self._consumers.members.pop(self, None)
+        self._current.detach(receiver)
+        if self._joining is not None:
+            self._joining.detach(receiver)
+
+    def wake(self, receiver: PushReceiver) -> None:
+        self._current.wake(receiver)
+
+    async def take(self) -> tuple[SourcedMessage | None, int]:
+        return await self._current.take()
+
+    async def count_ready(self) -> int:
+        return await self._current.count_ready()
+
+    def place_of(self, receipt: Any) -> tuple[int, int]:
+        return self._current.place_of(receipt)
+
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        for source, own in self._by_source(receipts):
+            source.settle(own, disposition, reason=reason, on_lost=on_lost)
+
+    @contextmanager
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> Iterator[AckRequest | None]:
+        with ExitStack() as stack:
+            requests = [
+                request
+                for source, own in self._by_source(receipts)
+                if (request := stack.enter_context(source.enlist(own, disposition))) is not None
+            ]
+            for other in requests[1:]:
+                requests[0].settlements.extend(other.settlements)
+            yield requests[0] if requests else None
+
+    async def quiesce(self) -> None:
+        await self._current.quiesce()
+
+    async def flush(self) -> None:
+        for source in dict.fromkeys((self._shared, self._joining, self._current)):
+            if source is not None:
+                await source.flush()
+
+    def _by_source(self, receipts: Sequence[Any]) -> list[tuple[ReplicatedSource, Sequence[Any]]]:
+        shared, current = self._shared, self._current
+        if current is shared or not (earlier := [one for one in receipts if shared.holds(one)]):
+            return [(current, receipts)]
+        later = [one for one in receipts if not shared.holds(one)]
+        return [(shared, earlier), (current, later)] if later else [(shared, earlier)]

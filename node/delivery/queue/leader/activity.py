@@ -1,0 +1,58 @@
+"""Measures how fast the messages of a queue are published, delivered and acknowledged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from node.delivery.queue.leader.context import QueueContext
+from quorumq.v1 import queues_pb2 as pb
+
+WINDOW_S = 10.0
+_STEP_S = 1.0
+
+_Totals = tuple[int, int, int]
+
+
+class ActivityMeter:
+    """Derives rates from the queue's totals, so that no message costs any further work.
+
+    The leader calls `observe` regularly while the queue is in use, and when an unused queue has
+    changed. It costs nothing while the queue is idle.
+    """
+
+    def __init__(self, context: QueueContext) -> None:
+        self._queue, self._store = context.queue, context.store
+        self._loop = asyncio.get_running_loop()
+        self._started_at = self._loop.time()
+        self._latest = self._totals()
+        # Each step is a time at which the totals grew, with the totals before that.
+        self._steps: deque[tuple[float, _Totals]] | None = None
+
+    def observe(self) -> None:
+        if (totals := self._totals()) == self._latest:
+            return
+        now = self._loop.time()
+        if self._steps is None:
+            self._steps = deque(maxlen=int(WINDOW_S / _STEP_S) + 1)
+        if not self._steps or now - self._steps[-1][0] >= _STEP_S:
+            self._steps.append((now, self._latest))
+        self._latest = totals
+
+    def report(self) -> pb.QueueActivity:
+        """Returns the totals, and their growth per second in about the last WINDOW_S."""
+        self.observe()
+        now, latest = self._loop.time(), self._latest
+        # A step counts if most of it is in the window.
+        since = now - WINDOW_S - _STEP_S / 2
+        before = next((totals for at, totals in self._steps or () if at > since), latest)
+        span_s = min(WINDOW_S, max(_STEP_S, now - self._started_at))
+        published, delivered, acknowledged = (
+            pb.MessageMeter(total=total, per_second=max(0, total - earlier) / span_s)
+            for total, earlier in zip(latest, before, strict=True)
+        )
+        return pb.QueueActivity(published=published, delivered=delivered, acknowledged=acknowledged)
+
+    def _totals(self) -> _Totals:
+        queue = self._queue
+        return self._store.machine.next_offset, queue.delivered_records, queue.acknowledged_records

@@ -1,0 +1,165 @@
+"""Counts the consumers of a queue, and enforces exclusive use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+
+from node.partition.queues.presence import SessionPresence
+from node.partition.queues.queue import Queue
+
+_HANDOVER_S = 2.0  # for an exclusive consumer's node to replace a session that a seek has ended
+# The id of a shared session whose consumer takes over begins with this, and then with its time of
+# opening. All partitions and later leaders thus know such sessions, and agree on the oldest.
+TAKEOVER_PREFIX = "%takeover-"
+
+
+class ConsumerCensus:
+    """Knows how many consumers each session stands for.
+
+    A native streaming session is one consumer and a pull is none. A shared session reports its
+    `SessionPresence`, which takes effect at once and is recorded by a later turn. A new leader
+    therefore knows the consumers of sessions that have not attached to it yet.
+    `opening` returns the ids of the streaming sessions that are attached and not recorded yet.
+    """
+
+    def __init__(
+        self, queue: Queue, is_attached: Callable[[str], bool], opening: Callable[[], Iterable[str]]
+    ) -> None:
+        self._consumed_at = queue.seeks if queue.had_consumer else None
+        self.arrivals = 0  # This rises whenever the queue gains a consumer.
+        self._opening = opening
+        self._queue = queue
+        self._is_attached = is_attached
+        self._shared = {
+            queue.sessions[number].session_id: presence
+            for number, presence in queue.presence.items()
+        }
+        self._takeovers = {key: None for key in self._shared if key.startswith(TAKEOVER_PREFIX)}
+        self._unrecorded: dict[str, None] = {}
+        self._kept_until = 0.0  # loop time
+        self._on_recorded: dict[str, Callable[[], None]] = {}
+        self._exclusive_id = next((key for key, one in self._shared.items() if _excludes(one)), "")
+
+    @property
+    def had_consumer(self) -> bool:
+        """Consumers before the last seek do not count, because it has ended their sessions."""
+        return self._consumed_at == self._queue.seeks
+
+    def note_consumer(self) -> None:
+        self.arrivals += 1
+        self._consumed_at = self._queue.seeks
+
+    @property
+    def consumers(self) -> int:
+        return sum(self._counts())
+
+    @property
+    def has_consumers(self) -> bool:
+        return any(self._counts())
+
+    @property
+    def exclusive_session_id(self) -> str:
+        """Names the session that has exclusive use, and is empty if there is none."""
+        is_gone = self._exclusive_id and not self._is_present(self._exclusive_id)
+        if is_gone and asyncio.get_running_loop().time() >= self._kept_until:
+            self._exclusive_id = ""
+        return self._exclusive_id
+
+    @property
+    def has_takeovers(self) -> bool:
+        return bool(self._takeovers)
+
+    def takeovers(self) -> dict[str, bool]:
+        """Returns the sessions that take over, and whether each still has its consumer."""
+        shared = self._shared
+        self._takeovers = {n: None for n in self._takeovers if n in shared and self._is_present(n)}
+        return {session_id: shared[session_id].consumers > 0 for session_id in self._takeovers}
+
+    def keep_exclusive_use(self) -> None:
+        """Keeps other consumers out for a while if a command has ended the exclusive session."""
+        session_id = self.exclusive_session_id
+        if session_id and session_id not in self._queue.session_numbers:
+            self._kept_until = asyncio.get_running_loop().time() + _HANDOVER_S
+
+    def is_consumer(self, number: int) -> bool:
+        """Returns whether an open session may become the single active consumer."""
+        presence = self._shared.get(self._queue.sessions[number].session_id)
+        return presence is None or presence.consumers > 0
+
+    def admits(self, session_id: str, presence: SessionPresence) -> bool:
+        """Returns False if these consumers conflict with those of other sessions."""
+        if not presence.consumers:
+            return True
+        if presence.is_exclusive:
+            return not any(self._counts(without=session_id))
+        return self.exclusive_session_id in ("", session_id)
+
+    def report(self, session_id: str, presence: SessionPresence) -> bool:
+        """Takes a shared session's presence, and returns False if it is not admitted."""
+        is_admitted = self.admits(session_id, presence)
+        before = self._shared.get(session_id, SessionPresence(0, is_exclusive=False))
+        if not is_admitted:
+            presence = before
+        elif presence.consumers > before.consumers:
+            self.note_consumer()
+        elif presence.consumers:
+            self._consumed_at = self._queue.seeks
+        self._shared[session_id] = presence
+        if session_id.startswith(TAKEOVER_PREFIX):
+            self._takeovers[session_id] = None
+        self._unrecorded[session_id] = None
+        self._on_recorded.pop(session_id, None)
+        if is_admitted and (_excludes(presence) or self._exclusive_id == session_id):
+            self._exclusive_id = session_id if _excludes(presence) else ""
+            self._kept_until = 0.0
+        return is_admitted
+
+    def when_recorded(self, session_id: str, callback: Callable[[], None]) -> None:
+        """Calls back once the session's last report is durable, unless another one follows."""
+        self._on_recorded[session_id] = callback
+        self.notify_recorded()
+
+    def notify_recorded(self) -> None:
+        for session_id in list(self._on_recorded):
+            recorded = self._queue.presence.get(self._queue.session_numbers.get(session_id, 0))
+            if not self._is_attached(session_id):
+                del self._on_recorded[session_id]
+            elif recorded == self._shared.get(session_id):
+                self._on_recorded.pop(session_id)()
+
+    def unrecorded(self) -> tuple[int, ...]:
+        """Returns the `presence` column of the next turn."""
+        column: list[int] = []
+        for session_id in list(self._unrecorded):
+            number = self._queue.session_numbers.get(session_id)
+            presence = self._shared.get(session_id)
+            if number is None and self._is_attached(session_id):
+                continue  # Its session is being opened.
+            if number is None or presence is None or self._queue.presence.get(number) == presence:
+                del self._unrecorded[session_id]
+            else:
+                column += (number, presence.consumers, int(presence.is_exclusive))
+        return tuple(column)
+
+    def _counts(self, without: str = "") -> Iterator[int]:
+        self._prune()
+        shared = self._shared
+        yield from (one.consumers for session_id, one in shared.items() if session_id != without)
+        for session in self._queue.sessions.values():
+            if session.timeout_ms and session.session_id not in shared:
+                yield session.session_id != without
+        for session_id in self._opening():
+            if session_id not in shared and session_id not in self._queue.session_numbers:
+                yield session_id != without
+
+    def _prune(self) -> None:
+        for ended in [one for one in self._shared if not self._is_present(one)]:
+            del self._shared[ended]
+
+    def _is_present(self, session_id: str) -> bool:
+        return session_id in self._queue.session_numbers or self._is_attached(session_id)
+
+
+def _excludes(presence: SessionPresence) -> bool:
+    return presence.is_exclusive and presence.consumers > 0

@@ -1,0 +1,253 @@
+"""Indexes the consumers of a queue leader, so that a turn visits only those that it affects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from node.delivery.queue.leader.census import ConsumerCensus
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.consumers import ConsumerSelector
+from node.delivery.queue.scheduling.reserve import count_acknowledged
+from node.log.read.request import ReceiveLimits
+from node.partition.queues.queue import Queue
+
+_ENDED_PULLS_MAX = 1_000
+
+
+@dataclass(slots=True)
+class _BacklogGroup:
+    """Holds consumers that can receive the same records and are notified in the same way."""
+
+    members: dict[AttachedConsumer, None] = field(default_factory=dict)
+    has_backlog: bool = False
+
+
+class ConsumerTable:
+    """Holds the attached consumers of one queue by session id, and keeps `selector` current.
+
+    `opening` lists those whose session is not open yet. `active_session_id` names the only
+    session that may receive records, and is empty if all may.
+    """
+
+    def __init__(self, queue: Queue) -> None:
+        self.selector = ConsumerSelector()
+        self.opening: dict[AttachedConsumer, None] = {}
+        self.active_session_id = ""
+        self._takeover_id = ""
+        self._is_new = True
+        self._queue = queue
+        self._by_id: dict[str, AttachedConsumer] = {}
+        self._groups: dict[tuple[ReceiveLimits, bool], _BacklogGroup] = {}
+        self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
+        self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
+        self._pulls_added = 0
+        self._withdrawals = queue.withdrawals
+        self._volunteers: dict[AttachedConsumer, None] = {}
+        self.census = ConsumerCensus(queue, self._by_id.__contains__, self._opening_streams)
+        self._index_pulls()
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    def __iter__(self) -> Iterator[AttachedConsumer]:
+        return iter(list(self._by_id.values()))
+
+    def get(self, session_id: str) -> AttachedConsumer | None:
+        return self._by_id.get(session_id)
+
+    def _opening_streams(self) -> Iterator[str]:
+        return (one.session.session_id for one in self.opening if one.session.session_timeout_ms)
+
+    @property
+    def has_pooled(self) -> bool:
+        return any(is_pooled for _, is_pooled in self._groups)
+
+    def unpooled(self) -> Iterator[AttachedConsumer]:
+        """Yields the pulls, and the consumers on nodes of earlier releases."""
+        for (_, is_pooled), group in self._groups.items():
+            if not is_pooled:
+                yield from group.members
+
+    def take_volunteers(self) -> list[AttachedConsumer]:
+        """Returns the consumers that have asked for a suspect since the last call."""
+        volunteers, self._volunteers = [one for one in self._volunteers if one.volunteers], {}
+        for consumer in volunteers:
+            consumer.volunteers = False
+        return volunteers
+
+    def add(self, consumer: AttachedConsumer) -> None:
+        self._by_id[consumer.session.session_id] = consumer
+        self.opening[consumer] = None
+        key = consumer.limits, consumer.is_pooled
+        self._groups.setdefault(key, _BacklogGroup()).members[consumer] = None
+        consumer.is_standby = self.active_session_id not in ("", consumer.session.session_id)
+        consumer.credit_changed = self._credit_changed
+        if not consumer.session.session_timeout_ms:
+            self._add_pull(consumer.session.session_id)
+            self._pulls_added += 1
+            if self._pulls_added > len(self._queue.sessions) + _ENDED_PULLS_MAX:
+                self._index_pulls()
+
+    def sessions_of(self, caller: str) -> list[int]:
+        """Returns the open sessions of the pulls whose ids begin with `caller`, up to the slash."""
+        numbers, pulls = self._queue.session_numbers, self._pulls.get(caller, {})
+        for ended in [one for one in pulls if one not in numbers and one not in self._by_id]:
+            del pulls[ended]
+        return [numbers[session_id] for session_id in pulls if session_id in numbers]
+
+    def _index_pulls(self) -> None:
+        self._pulls, self._pulls_added = {}, 0
+        for session_id in (*self._queue.session_numbers, *self._by_id):
+            self._add_pull(session_id)
+
+    def _add_pull(self, session_id: str) -> None:
+        if caller := session_id[: session_id.find("/") + 1]:
+            self._pulls.setdefault(caller, {})[session_id] = None
+
+    def remove(self, consumer: AttachedConsumer) -> None:
+        """Removes the consumer, unless another one has already replaced it."""
+        if self._by_id.get(consumer.session.session_id) is not consumer:
+            return
+        del self._by_id[consumer.session.session_id]
+        consumer.credit_changed = lambda _consumer: None
+        self.opening.pop(consumer, None)
+        self._changed.pop(consumer, None)
+        self._volunteers.pop(consumer, None)
+        self.selector.remove(consumer)
+        key = consumer.limits, consumer.is_pooled
+        del self._groups[key].members[consumer]
+        if not self._groups[key].members:
+            del self._groups[key]
+
+    def begin_entry(self, index: int, *, single_active: bool) -> ConsumerSelector:
+        """Returns the selector, prepared for the grants of the entry at `index`."""
+        self.selector.begin(index)
+        self.choose_active(single_active=single_active)
+        return self.selector
+
+    def choose_active(self, *, single_active: bool) -> None:
+        """Puts the other sessions on standby if one is exclusive, takes over or is the single
+        active one."""
+        session_id = self.census.exclusive_session_id
+        if not session_id and (self.census.has_takeovers or self._takeover_id):
+            session_id = self._takeover_id = self._takeover_session_id()
+        if single_active and not session_id:
+            session_id = self._single_active_session_id()
+        self._is_new = False
+        if session_id != self.active_session_id:
+            self.active_session_id = session_id
+            for other, consumer in self._by_id.items():
+                consumer.is_standby = session_id not in ("", other)
+                self._credit_changed(consumer)
+
+    def is_owner(self, number: int) -> bool:
+        """Returns whether a session keeps its message groups while it holds no record of them."""
+        session = self._queue.sessions.get(number)
+        if session is None or not session.timeout_ms:
+            return False
+        return self.active_session_id in ("", session.session_id) and self.census.is_consumer(
+            number
+        )
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether the consumer that had taken over has left, and all its records are back."""
+        number = self._queue.session_numbers.get(self._takeover_id) if self._takeover_id else None
+        return number is not None and not (
+            self.census.is_consumer(number) or self._queue.held_by[number]
+        )
+
+    def _takeover_session_id(self) -> str:
+        """A session stays active until it has neither a consumer nor records."""
+        numbers, held_by = self._queue.session_numbers, self._queue.held_by
+        current = self._by_id.get(self._takeover_id)
+        if current is not None and current.proposed_records:
+            return self._takeover_id
+        takeovers = self.census.takeovers()
+        holding = [one for one in takeovers if held_by.get(numbers.get(one, 0))]
+        present = [one for one, has_consumer in takeovers.items() if has_consumer]
+        if self._takeover_id in (*holding, *present):
+            return self._takeover_id
+        return min(holding or present, default="")
+
+    def _single_active_session_id(self) -> str:
+        queue, is_consumer = self._queue, self.census.is_consumer
+        number = queue.session_numbers.get(self.active_session_id, 0)
+        if not (number and is_consumer(number)):
+            candidates = list(filter(is_consumer, queue.sessions))
+            # A shared session can be older than its consumers, so the previous leader may have
+            # chosen a younger one.
+            holding = [one for one in candidates if queue.held_by[one]] if self._is_new else []
+            number = min(holding or candidates, default=0)
+        return queue.sessions[number].session_id if number else ""
+
+    def renew_credit(
+        self, index: int, acks: Sequence[tuple[AttachedConsumer, Sequence[int]]]
+    ) -> None:
+        """Renews credit for the acknowledgements in the entry at `index`.
+
+        Each consumer comes with a `settled` column. Only records that are certain to leave its own
+        leases count, and each counts once however often it is named.
+        """
+        counted: dict[int, int] = {}  # bits by lease
+        for consumer, settled in acks:
+            if consumer.reserve is not None:
+                counted = consumer.reserve.replaced | counted
+            if records := count_acknowledged(self._queue.leases, consumer.number, settled, counted):
+                consumer.renew(index, records)
+                self.selector.in_flight[consumer] = None
+
+    def sync_from_state(self, applied_index: int) -> None:
+        """Updates how many records the consumers hold, where that may have changed."""
+        in_flight, held_by = self.selector.in_flight, self._queue.held_by
+        for consumer in list(in_flight):
+            consumer.sync(applied_index, held_by.get(consumer.number, 0), self._queue.leases)
+            if not consumer.is_in_flight:
+                del in_flight[consumer]
+        if self._withdrawals != self._queue.withdrawals:
+            self._withdrawals = self._queue.withdrawals
+            for consumer in self:
+                consumer.sync(applied_index, held_by.get(consumer.number, 0), self._queue.leases)
+
+    def give(self, lease_id: int, session: int, applied_index: int) -> None:
+        """Queues a committed lease for sending, if its session has a consumer here."""
+        consumer = self._by_id.get(self._queue.sessions[session].session_id)
+        if consumer is not None and consumer.number:
+            consumer.give(lease_id)
+            consumer.sync(applied_index, self._queue.held_by[session], self._queue.leases)
+
+    def notify_backlog(
+        self,
+        has_supply: bool,
+        has_oversized_for: Callable[[ReceiveLimits], bool],
+        *,
+        has_suspects: bool,
+    ) -> None:
+        """Notifies consumers of the records that no supply report announces to them.
+
+        Pulls and consumers on nodes of earlier releases do not follow supply reports, and a record
+        that was too large for some consumers concerns only the others. An isolated consumer keeps
+        its credit here only while the queue `has_suspects` that it may lease now.
+        """
+        changed, self._changed = self._changed, {}
+        for (limits, is_pooled), group in self._groups.items():
+            has_backlog = (has_supply and not is_pooled) or has_oversized_for(limits)
+            if has_backlog != group.has_backlog:
+                group.has_backlog = has_backlog
+                changed.update(group.members)
+            elif has_backlog:
+                changed.update((c, None) for c in self.selector.in_flight if c in group.members)
+        for consumer in changed:
+            if consumer.number:
+                group = self._groups[consumer.limits, consumer.is_pooled]
+                has_backlog = group.has_backlog or (has_suspects and consumer.awaits_suspect)
+                has_backlog = consumer.has_offer or (has_backlog and not consumer.selector)
+                has_backlog |= consumer.has_inherited_leases
+                consumer.set_backlog(has_backlog and not consumer.is_standby)
+
+    def _credit_changed(self, consumer: AttachedConsumer) -> None:
+        self._changed[consumer] = None
+        if consumer.volunteers:
+            self._volunteers[consumer] = None
+        self.selector.update(consumer)

@@ -1,0 +1,73 @@
+"""Records in the log which dead letters of a queue have reached their destination."""
+
+from __future__ import annotations
+
+import asyncio
+
+from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.partition.queues.turn import QueueTurn
+
+
+class DeadLetterProgress:
+    """Repeats the mover's progress in every turn until the state machine has removed those rows.
+
+    Waiters resume after a turn that leaves no moved dead letter behind, or when the leader ends.
+    """
+
+    def __init__(self, context: QueueContext, scheduler: LeaseScheduler) -> None:
+        self._queue, _, self._settings, self._wake = context
+        self._scheduler = scheduler
+        self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
+        self._waiters: list[asyncio.Future[None]] = []
+        self._has_ended = False
+
+    @property
+    def has_callers(self) -> bool:
+        return bool(self._waiters)
+
+    def may_be_in_transit(self, below_offset: int) -> bool:
+        """Returns whether records below the offset may be on their way to another queue."""
+        if self._queue.settled.floor >= below_offset:
+            return False
+        scheduler = self._scheduler
+        is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.expired_rows
+        return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
+
+    async def record_moved(self, below: int) -> None:
+        """Records that the dead letters with lower numbers are stored, or have no destination."""
+        if not self._has_ended:
+            self._moved_below = below
+            self._wake()
+            await self._new_waiter()
+
+    async def until_moved(self, below: int) -> None:
+        """Returns when no dead letter with a lower number is left, or the leader has ended."""
+        while self._has_any(below) and not self._has_ended:
+            await self._new_waiter()
+
+    def add_to(self, turn: QueueTurn) -> None:
+        turn.dead_lettered_below = self._moved_below
+
+    def turn_ended(self) -> None:
+        if self._waiters and not self._has_any(self._moved_below):
+            self._moved_below = 0
+            self._resume_waiters()
+
+    def end(self) -> None:
+        self._has_ended = True
+        self._resume_waiters()
+
+    def _has_any(self, below: int) -> bool:
+        first = next(iter(self._queue.dead_letters.values()), None)
+        return first is not None and first.first_number < below
+
+    def _new_waiter(self) -> asyncio.Future[None]:
+        self._waiters.append(asyncio.get_running_loop().create_future())
+        return self._waiters[-1]
+
+    def _resume_waiters(self) -> None:
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+        self._waiters = []

@@ -1,0 +1,143 @@
+"""Reserves consumers for suspects, the records that may have killed their last consumer.
+
+A suspect must be the only record that its consumer holds in any partition. The leader therefore
+asks the serving node to reduce a consumer's window to one record. The node confirms once the
+consumer has drained that far, and keeps the window until the leader ends the isolation.
+"""
+
+from __future__ import annotations
+
+import sys
+from heapq import nsmallest
+
+from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.partition.queues.queue import Queue
+
+PATIENCE_MS = 2_000
+STALL_MS_MAX = 300_000
+_SEARCH_INTERVAL_MS = 250
+
+
+class SuspectIsolation:
+    """Isolates up to half of a queue's consumers, and at least one, while suspects are ready.
+
+    A consumer that takes no suspect in time gets its window back for a while, so that one stuck job
+    starves neither the suspects nor the other records. The time allowed then doubles, until it is
+    long enough for the queue's jobs. Idle consumers that volunteer are isolated in addition.
+
+    A consumer that settles only full batches would hold its one suspect forever. If no suspect is
+    leased for STALL_MS_MAX, the present ones are therefore treated as ordinary records.
+    """
+
+    def __init__(self, queue: Queue, consumers: ConsumerTable) -> None:
+        self._queue = queue
+        self._consumers = consumers
+        self._since_ms: dict[AttachedConsumer, int] = {}  # when each isolated one last progressed
+        self._exempt_until_ms: dict[AttachedConsumer, int] = {}
+        self._patience_ms = PATIENCE_MS
+        self._search_at_ms = 0
+        self._has_suspects = False
+        self._stalled_since_ms = 0
+        self.waived_below = 0
+
+    @property
+    def is_active(self) -> bool:
+        return self._has_suspects or bool(self._since_ms)
+
+    def waive(self) -> None:
+        """Treats all suspects as ordinary records, for as long as this leader lasts."""
+        self.waived_below = sys.maxsize
+
+    def attach(self, consumer: AttachedConsumer) -> None:
+        """Keeps a returning consumer isolated if its session holds a suspect."""
+        self._search_at_ms = 0
+        if consumer.session.session_timeout_ms and self._holds_suspect(consumer):
+            self._since_ms[consumer] = 0
+            consumer.begin_isolation()
+
+    def update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
+        """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
+        if not (suspects or self.is_active):
+            return []
+        if not self._stalled_since_ms:
+            self._stalled_since_ms = now_ms
+        elif now_ms - self._stalled_since_ms >= STALL_MS_MAX:
+            self.waived_below = max(self.waived_below, self._queue.next_id)
+            self._stalled_since_ms = 0
+        self._has_suspects = suspects > 0
+        working, volunteers = self._release(now_ms), self._consumers.take_volunteers()
+        if not (self.is_active and len(self._consumers)):
+            self._stalled_since_ms = 0
+        if not suspects:
+            self._patience_ms, self._search_at_ms, self._exempt_until_ms = PATIENCE_MS, 0, {}
+            return []
+        for consumer in volunteers:
+            if consumer.is_active and consumer not in self._since_ms:
+                self._since_ms[consumer] = now_ms
+                consumer.begin_isolation()
+                working += 1
+        missing = min(suspects, max(1, len(self._consumers) // 2)) - working
+        if missing > 0 and now_ms >= self._search_at_ms:
+            self._isolate(now_ms, missing)
+        # A pull has a session of its own, and a node of an earlier release cannot confirm.
+        held_by = self._queue.held_by
+        ready = [
+            one
+            for one in self._consumers.unpooled()
+            if not (held_by.get(one.number) or one.proposed_records)
+        ]
+        ready += [one for one in self._since_ms if one.is_pooled]
+        return [one for one in ready if one.is_active and one.records_left > 0]
+
+    def leased(self, consumer: AttachedConsumer, now_ms: int) -> None:
+        """Records that the consumer is being leased a suspect."""
+        if not consumer.is_pooled:
+            consumer.begin_isolation()  # it never confirms, and so receives nothing else
+        self._since_ms[consumer] = self._stalled_since_ms = now_ms
+
+    def _release(self, now_ms: int) -> int:
+        """Ends needless and fruitless isolations. Returns how many others are making progress."""
+        working, patience_ms = 0, self._patience_ms
+        for consumer, since_ms in list(self._since_ms.items()):
+            is_overdue = now_ms - since_ms >= patience_ms
+            is_needed = self._has_suspects and consumer.is_pooled
+            if self._consumers.get(consumer.session.session_id) is not consumer:
+                del self._since_ms[consumer]
+                self._search_at_ms = 0
+            elif self._holds_suspect(consumer) or (is_needed and not is_overdue):
+                working += not is_overdue
+                consumer.await_suspect(is_needed)
+            else:
+                del self._since_ms[consumer]
+                consumer.end_isolation()
+                if is_needed and since_ms:
+                    self._exempt_until_ms[consumer] = now_ms + patience_ms // 2
+                    self._patience_ms = 2 * patience_ms
+        return working
+
+    def _isolate(self, now_ms: int, count: int) -> None:
+        self._search_at_ms = now_ms + _SEARCH_INTERVAL_MS
+        exempt, held_by = self._exempt_until_ms, self._queue.held_by
+
+        def preference(one: AttachedConsumer) -> tuple[int, int, bool, str]:
+            # The session id makes the leaders of all partitions prefer the same consumers.
+            is_busy = bool(held_by.get(one.number))
+            return exempt.get(one, 0), -one.priority, is_busy, one.session.session_id
+
+        candidates = (
+            one
+            for one in self._consumers
+            if one.is_pooled and one.is_active and one not in self._since_ms
+            if exempt.get(one, 0) <= now_ms
+        )
+        for consumer in nsmallest(count, candidates, key=preference):
+            self._since_ms[consumer] = now_ms
+            consumer.begin_isolation()
+
+    def _holds_suspect(self, consumer: AttachedConsumer) -> bool:
+        leases = self._queue.leases_of.get(consumer.number, ())
+        if len(leases) != 1:
+            return False
+        lease_id = next(iter(leases))
+        return lease_id >= self.waived_below and self._queue.leases[lease_id].history.is_suspect

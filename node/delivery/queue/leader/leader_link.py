@@ -1,0 +1,296 @@
+"""Implements the leader's end of a consumer's link.
+
+A link connects the node that serves the consumer to a node that leads some of its partitions. If
+these are the same node, the session calls the link directly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Self
+
+from cluster.api import NotLeader
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.supply import SupplyWatcher
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.messages import delivery_of
+from node.log.read.request import record_skipped
+from node.partition.offset_bits import first_bit
+from node.partition.queues.presence import SessionPresence
+from node.partition.queues.rows import Lease
+from node.store.replica.local import LocalReplica
+from node.v1 import consume_pb2 as pb
+from node.v1 import wire_pb2 as wire
+
+FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
+Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
+
+_BURST_MESSAGES_MAX = 64  # The link then yields to the other tasks of the node.
+
+
+class LeaderLink:
+    """Implements LinkStream (node_link.py): `write` takes requests, and iteration yields responses.
+
+    `find` takes a group id and a subscription id, and raises NotLeader or RequestRefused.
+    """
+
+    def __init__(self, find: FindQueue, repair: Repair) -> None:
+        self._consumer: pb.OpenConsumer | None = None
+        self._find = find
+        self._repair = repair
+        self._attached: dict[int, AttachedPartition] = {}  # by partition
+        self._changed: dict[AttachedConsumer, None] = {}  # consumers with something to send
+        self._watches: dict[int, tuple[QueueLeader, SupplyWatcher]] = {}  # by partition
+        self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
+        self._responses: deque[pb.ConsumeLinkResponse] = deque()
+        self._woken = asyncio.Event()
+        self._burst_messages = self._pending_acks = 0
+        self._was_renewed = False  # The last acknowledgement got its next lease without an entry.
+
+    async def write(self, request: pb.ConsumeLinkRequest) -> None:
+        self.handle(request)
+
+    def handle(self, request: pb.ConsumeLinkRequest) -> None:
+        """Handles a request. Raises RequestRefused unless the first one is `open`."""
+        kind = request.WhichOneof("request")
+        if self._consumer is None:
+            if kind != "open":
+                raise RequestRefused("BAD_REQUEST", "a consumer's link begins with `open`")
+            self._consumer = request.open
+            return
+        match kind:
+            case "ack":
+                self._ack(request.ack)
+            case "watch":
+                self._watch(self._consumer, request.watch)
+            case "spare_credit":
+                partitions = set(request.spare_credit.partitions)
+                for partition, one in self._attached.items():
+                    one.consumer.set_spare_credit(partition in partitions)
+            case "attach":
+                self._attach(self._consumer, request.attach)
+            case "allow":
+                # If the partition is detached, the serving node has been or will be notified.
+                if attached := self._attached.get(request.allow.partition):
+                    attached.consumer.allow(request.allow)
+                    attached.leader.reserves.spend_credit(attached.consumer)
+                    attached.leader.lifetime.renew()
+            case "presence":
+                self._report_presence(request.presence.partition, request.presence)
+            case "detach":
+                self._detach(request.detach.partition)
+            case "alive":
+                for attached in self._attached.values():
+                    attached.leader.sessions.record_heartbeat(self._consumer.session_id)
+
+    def cancel(self) -> None:
+        """Detaches the consumer. Its session stays until it times out or is opened again."""
+        for partition in list(self._attached):
+            self._detach(partition)
+        for partition in list(self._watches):
+            self._unwatch(partition)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> pb.ConsumeLinkResponse:
+        """Serves the partitions in turn, one message each. The iteration never ends."""
+        self._burst_messages += 1
+        if self._burst_messages > _BURST_MESSAGES_MAX:
+            self._burst_messages = 1
+            await asyncio.sleep(0)
+        while True:
+            if self._responses:
+                return self._responses.popleft()
+            if self._reports:
+                partition = next(iter(self._reports))
+                report = pb.ConsumeLinkResponse(supply=self._reports.pop(partition))
+                report.supply.partition = partition
+                return report
+            if self._changed:
+                consumer = next(iter(self._changed))
+                del self._changed[consumer]
+                response = await self._next_response(consumer)
+                if response is not None:
+                    self._changed[consumer] = None  # there may be more
+                    return response
+            else:
+                self._burst_messages = 1
+                self._woken.clear()
+                await self._woken.wait()
+                if self._pending_acks and not (self._responses or self._was_renewed):
+                    # The result of an entry follows its leases by one iteration of the loop. If it
+                    # is sent first, both can reach the consumer in one message.
+                    await asyncio.sleep(0)
+
+    # --- requests --------------------------------------------------------------------------------
+
+    def _attach(self, opened: pb.OpenConsumer, request: pb.AttachPartition) -> None:
+        self._detach(request.partition)
+        try:
+            local, leader = self._find(request.group_id, opened.subscription_id)
+        except (NotLeader, RequestRefused) as error:
+            self._reject(request.partition, error)
+            return
+        consumer = AttachedConsumer(
+            opened,
+            partition=request.partition,
+            last_lease_id=request.last_lease_id,
+            comes_back=request.comes_back,
+            changed=self._mark_changed,
+            wake=leader.wake,
+        )
+        self._attached[request.partition] = AttachedPartition(local, leader, consumer)
+        leader.attach(consumer, is_shared=request.HasField("presence"))
+        if request.HasField("presence"):
+            self._report_presence(request.partition, request.presence)
+
+    def _report_presence(self, partition: int, request: pb.Presence) -> None:
+        if (attached := self._attached.get(partition)) is None:
+            return
+        presence = SessionPresence(request.consumers, request.is_exclusive)
+        is_admitted = attached.leader.sessions.report_presence(attached.consumer, presence)
+        if attached.consumer.detached is None:
+            result = pb.PresenceResult(
+                partition=partition, number=request.number, is_refused=not is_admitted
+            )
+            confirm = partial(self._respond, presence_result=result)
+            attached.leader.sessions.confirm_presence(attached.consumer.session.session_id, confirm)
+
+    def _detach(self, partition: int) -> None:
+        attached = self._attached.pop(partition, None)
+        if attached is not None:
+            self._changed.pop(attached.consumer, None)
+            attached.leader.sessions.detach(attached.consumer)
+
+    def _ack(self, ack: pb.LinkAck) -> None:
+        """A failure needs no answer: the consumer is detached, and its node repeats the request."""
+
+        def answer(outcomes: asyncio.Future[bytes]) -> None:
+            self._pending_acks -= 1
+            if outcomes.exception() is None:
+                result = pb.LinkAckResult(
+                    partition=ack.partition, number=ack.number, outcomes=outcomes.result()
+                )
+                self._respond(ack_result=result)
+
+        if (attached := self._attached.get(ack.partition)) is not None:
+            self._pending_acks += 1
+            attached.leader.settle(
+                ack.request, attached.consumer, renews_credit=ack.renews_credit
+            ).add_done_callback(answer)
+            self._was_renewed = bool(attached.consumer.unsent)
+
+    def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
+        self._unwatch(request.partition)
+        try:
+            _, leader = self._find(request.group_id, opened.subscription_id)
+        except (NotLeader, RequestRefused) as error:
+            self._reject(request.partition, error)
+            return
+        watcher = partial(self._supply_changed, request.partition)
+        self._watches[request.partition] = leader, watcher
+        leader.supply.watch(watcher)
+        leader.wake()
+
+    def _unwatch(self, partition: int) -> None:
+        self._reports.pop(partition, None)
+        if partition in self._watches:
+            leader, watcher = self._watches.pop(partition)
+            leader.supply.watchers.pop(watcher, None)
+
+    # --- responses -------------------------------------------------------------------------------
+
+    def _respond(self, **response: Any) -> None:
+        self._responses.append(pb.ConsumeLinkResponse(**response))
+        self._woken.set()
+
+    def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
+        refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
+        self._respond(detached=pb.Detached(partition=partition, error=refused.error))
+
+    def _supply_changed(self, partition: int, report: pb.SupplyReport | RequestRefused) -> None:
+        if isinstance(report, RequestRefused):
+            self._unwatch(partition)
+            self._reject(partition, report)
+        else:
+            self._reports[partition] = report
+            self._woken.set()
+
+    def _mark_changed(self, consumer: AttachedConsumer) -> None:
+        self._changed[consumer] = None
+        self._woken.set()
+
+    async def _next_response(self, consumer: AttachedConsumer) -> pb.ConsumeLinkResponse | None:
+        partition = consumer.partition
+        attached = self._attached.get(partition)
+        if attached is None or attached.consumer is not consumer:
+            return None
+        if consumer.detached is not None:
+            self._detach(partition)
+            detached = pb.Detached(partition=partition, error=consumer.detached.error)
+            return pb.ConsumeLinkResponse(detached=detached)
+        if consumer.skipped:
+            skipped = record_skipped(consumer.limits, partition, consumer.skipped.popleft())
+            return pb.ConsumeLinkResponse(record_skipped=skipped)
+        while consumer.unsent:
+            delivery = await attached.next_delivery(self._repair)
+            if delivery is not None:
+                consumer.sent_at = asyncio.get_running_loop().time()
+                return pb.ConsumeLinkResponse(delivery=delivery)
+        # The state counts the deliveries above, so it must follow them.
+        state = consumer.next_state()
+        return None if state is None else pb.ConsumeLinkResponse(state=state)
+
+
+@dataclass(slots=True, eq=False)
+class AttachedPartition:
+    """Builds the deliveries of one partition for a consumer."""
+
+    local: LocalReplica
+    leader: QueueLeader
+    consumer: AttachedConsumer
+
+    async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
+        """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
+        consumer = self.consumer
+        lease_id = consumer.next_lease()
+        while (lease := self.leader.queue.leases.get(lease_id)) is not None:
+            try:
+                return self._delivery(lease_id, lease)
+            except (CorruptEntry, CorruptRow) as error:
+                if await repair(self.local, error):
+                    continue
+                consumer.detach(refused_of(error))
+                return None
+        return None
+
+    def _delivery(self, lease_id: int, lease: Lease) -> wire.Delivery | None:
+        consumer, replica, reader = self.consumer, self.local.store, self.leader.reader
+        stored = reader.lookup(lease.base_offset + first_bit(lease.bits))
+        if stored is None:
+            return None  # trimmed
+        expires_at_ms = None
+        if lease.expires_at_ms and replica.leader_term:
+            now = replica.stamp()
+            expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
+        delivery = delivery_of(
+            lease_id,
+            lease,
+            stored,
+            reader,
+            consumer.limits,
+            partition=consumer.partition,
+            topic_id=self.leader.topic_id,
+            leader_term=self.local.group.term,
+            expires_at_ms=expires_at_ms,
+        )
+        if lease.history.delivery_count == 1:
+            replica.count_delivery(stored)
+        return delivery

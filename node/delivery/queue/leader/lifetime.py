@@ -1,0 +1,131 @@
+"""Decides when a queue with `auto_delete` or `idle_expiry_ms` is no longer wanted."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader.census import ConsumerCensus
+from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
+from node.delivery.queue.leader.idle_mark import QueueIdleMark
+from node.store.metadata.topics.subscription_settings import QueueRules
+from node.store.replica.store import PartitionStore
+
+# TTLs are rounded up, so a message could otherwise outlast a slightly longer idle expiry.
+_DEAD_LETTER_GRACE_MS = 500
+# A client has this long between its declaration and the arrival of its consumer.
+_CLAIM_MS = 3_000
+# An idle queue is marked after this time or a quarter of its expiry, so that regular polls cause
+# few writes. The first mark comes sooner, in case leaders change more often than that.
+_MARK_AFTER_MS, _FIRST_MARK_AFTER_MS = 60_000, 1_000
+
+
+class Usage(Enum):
+    """A queue moves between IN_USE and UNUSED, until it becomes ABANDONED for good."""
+
+    IN_USE = auto()
+    UNUSED = auto()  # It is due for deletion, but stays usable while its dead letters leave.
+    ABANDONED = auto()  # The leader admits no consumer until the queue is deleted.
+
+
+class QueueLifetime:
+    """Measures idleness in the time that this leader has run, continuing from the QueueIdleMark.
+
+    Only the dead letters of messages that were stored when the queue became unused delay its
+    deletion. Otherwise a busy exchange would keep it for ever.
+    """
+
+    def __init__(
+        self,
+        context: QueueContext,
+        census: ConsumerCensus,
+        dead_letters: DeadLetterProgress,
+        mark: QueueIdleMark,
+    ) -> None:
+        self.usage = Usage.IN_USE
+        self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
+        self.waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
+        self._queue, self._store, self._settings, _ = context
+        self._census = census
+        self._dead_letters = dead_letters
+        self._pulls_seen = 0
+        self._mark = mark
+        self._mark_after_ms = _FIRST_MARK_AFTER_MS
+        self._idle_ms = self._inherited_idle_ms()  # None until the first tick after a use
+        self._unused_at_offset = 0
+        self._claimed_ms = self._arrivals_at_claim = 0
+
+    def _inherited_idle_ms(self) -> int | None:
+        """Leaves time for clients that could not reach the queue during the election."""
+        rules, idle_ms = self._settings().rules, self._mark.idle_ms()
+        if idle_ms is None or rules is None or not rules.idle_expiry_ms:
+            return None
+        return min(idle_ms, rules.idle_expiry_ms - min(_CLAIM_MS, rules.idle_expiry_ms // 4))
+
+    def renew(self) -> None:
+        self._idle_ms = None
+        self._mark.remove()
+
+    def claim(self) -> None:
+        """Defers `auto_delete` for a client that has declared the queue and is about to consume.
+
+        The present consumers may be those of its previous connection, whose loss is not known yet.
+        """
+        if self._census.has_consumers or self.usage == Usage.UNUSED:
+            self._claimed_ms, self._arrivals_at_claim = _CLAIM_MS, self._census.arrivals
+
+    def release(self) -> None:
+        """Ends a claim if the last consumer has left in good order."""
+        if not self._census.has_consumers:
+            self._claimed_ms = 0
+
+    def is_abandoned(self, elapsed_ms: int = 0) -> bool:
+        """Returns whether the queue is to be deleted, after this much more time has passed."""
+        rules = self._settings().rules
+        # The leader cannot see consumers of other partitions.
+        if rules is not None and self.usage != Usage.ABANDONED and is_only_partition(self._store):
+            self.usage = self._next_usage(rules, elapsed_ms)
+        return self.usage == Usage.ABANDONED
+
+    def _next_usage(self, rules: QueueRules, elapsed_ms: int) -> Usage:
+        if self.waiting_pulls or self._queue.leased_records:
+            self.renew()
+        if not self._is_due(rules, elapsed_ms):
+            return Usage.IN_USE
+        if self.usage == Usage.IN_USE:
+            self._unused_at_offset = self._store.machine.stable_offset
+        is_draining = self._dead_letters.may_be_in_transit(self._unused_at_offset)
+        return Usage.UNUSED if is_draining else Usage.ABANDONED
+
+    def _is_due(self, rules: QueueRules, elapsed_ms: int) -> bool:
+        if not rules.auto_delete and rules.idle_expiry_ms is None:
+            return False
+        is_fulfilled = self._census.arrivals != self._arrivals_at_claim
+        self._claimed_ms = 0 if is_fulfilled else max(0, self._claimed_ms - elapsed_ms)
+        if self._pulls_seen != self.pull_count:
+            self._pulls_seen = self.pull_count
+            self.renew()
+        if self._census.has_consumers:
+            self.renew()
+            return False
+        if elapsed_ms:
+            self._idle_ms = 0 if self._idle_ms is None else self._idle_ms + elapsed_ms
+            if rules.idle_expiry_ms:
+                after_ms = min(self._mark_after_ms, rules.idle_expiry_ms // 4)
+                self._mark.update(self._idle_ms, after_ms=max(after_ms, _FIRST_MARK_AFTER_MS))
+                if self._mark.is_set:
+                    self._mark_after_ms = _MARK_AFTER_MS
+        if rules.auto_delete and self._census.had_consumer and not self._claimed_ms:
+            return True
+        grace_ms = 0 if rules.dead_letter_exchange is None else _DEAD_LETTER_GRACE_MS
+        return 0 < (rules.idle_expiry_ms or 0) <= (self._idle_ms or 0) - grace_ms
+
+
+def is_only_partition(store: PartitionStore) -> bool:
+    """Returns whether the topic has no other partition, and is not about to get one."""
+    return store.is_only_partition and not store.machine.fence.epoch
+
+
+def abandoned() -> RequestRefused:
+    return RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted because it was unused")

@@ -1,0 +1,173 @@
+"""Offers the credit of a queue's consumers to its scheduler, and reports the remaining supply."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.base.rpc.errors import refused_of
+from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.settle_calls import SettlementBatch
+from node.delivery.queue.leader.supply import SupplyReporter
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.reserve import Reserve
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.log.partition_growth.order import QueueHold
+from node.log.produce.overflow import Overflow
+from node.partition.commands import Append, Stamp
+from node.partition.queues.turn import QueueTurn
+from node.store.metadata.topics.subscription_settings import QueueSettings
+
+# The reasons of dead letters that outlived their TTL, and that exceeded the queue's length.
+EXPIRED = "expired"
+MAXLEN = "maxlen"
+
+
+class LeasePlanner:
+    """Runs the scheduler for turns and Appends, and decides when another run is needed.
+
+    Every run begins an entry in the consumer table, which discards the grants of a rejected entry
+    with the same index. Every turn ends with a supply report.
+    """
+
+    def __init__(
+        self,
+        context: QueueContext,
+        consumers: ConsumerTable,
+        scheduler: LeaseScheduler,
+        supply: SupplyReporter,
+        hold: QueueHold | None,
+        on_damage: Callable[[StorageError], None],
+    ) -> None:
+        self._queue, self._store, self._settings, self._wake = context
+        self._consumers = consumers
+        self._scheduler = scheduler
+        self._supply = supply
+        self._hold = hold
+        self._on_damage = on_damage
+        self._turn_settings = context.settings()
+        # The end offset and the withdrawals at the latest turn, unless it could requeue records.
+        self._planned_at: tuple[int, int] | None = None
+
+    @property
+    def awaits_credit(self) -> bool:
+        """Whether a turn would be wasted: no consumer has credit, and since the supply was reported
+        records have only been leased and acknowledged."""
+        return (
+            self._planned_at == (self._store.machine.stable_offset, self._queue.withdrawals)
+            and self._supply.current.records > 0
+            and not self._consumers.selector
+            and not self._scheduler.targeting.needs_turns
+        )
+
+    @property
+    def has_records(self) -> bool:
+        """Whether some records may be leased now. Others may be waiting behind them."""
+        return not self.update_hold() and self._scheduler.has_records
+
+    def update_hold(self) -> bool:
+        """Returns whether an ordered queue must first finish the topic's older partitions."""
+        if self._hold is None:
+            return False
+        settings = self._settings()
+        self._scheduler.holds_groups = settings.message_groups and self._hold.is_held()
+        is_ordered = settings.ordered_by_key or settings.single_active_consumer
+        self._scheduler.is_held = is_held = is_ordered and self._hold.is_held()
+        return is_held
+
+    async def refresh_hold(self) -> None:
+        """Ends a hold that is no longer due, for a caller that does not wait for records."""
+        if self._hold is not None and (self.update_hold() or self._scheduler.holds_groups):
+            await self._hold.refresh()
+
+    def advance(self, elapsed_ms: int) -> None:
+        """Requests a turn for isolation, changed settings or a stalled consumer priority."""
+        if self._scheduler.isolation.is_active or self._settings() != self._turn_settings:
+            self._wake()
+        selector = self._consumers.selector
+        is_holding_back = selector.priority_min > 0 and self.has_records
+        if self._supply.is_stalled(elapsed_ms, is_holding_back=is_holding_back):
+            selector.lower_priority_min()
+            self._wake()
+
+    def admit(self, append: Append, settings: QueueSettings, *, index: int) -> Overflow | bool:
+        selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
+        try:
+            verdict = self._scheduler.admit(selector, append, settings, index=index)
+        except (CorruptRow, CorruptEntry) as error:
+            self._on_damage(error)
+            return False
+        if verdict is False:
+            self._wake()
+        return verdict
+
+    def grant_appended(self, append: Append, *, index: int) -> list[int]:
+        """Returns this queue's part of `Append.grants` for the entry at `index`."""
+        if not self._consumers:
+            return []
+        self.update_hold()
+        settings = self._settings()
+        selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
+        return self._scheduler.grant_appended(selector, append, settings, index=index)
+
+    def add_to(
+        self,
+        turn: QueueTurn,
+        now: Stamp,
+        settings: QueueSettings,
+        batch: SettlementBatch,
+        *,
+        index: int,
+        requeues: bool,
+        reserves: Sequence[tuple[Reserve, AttachedConsumer]],
+    ) -> None:
+        """Adds leases, classifications and removals. `requeues` means that the turn may return
+        records to the queue."""
+        self._turn_settings = settings
+        self.update_hold()
+        selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
+        self._consumers.renew_credit(index, batch.renewals)
+        returning: Sequence[int] = ()
+        if requeues and settings.message_groups:
+            returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)
+        plan = self._scheduler.schedule(
+            selector,
+            now.wall_time_ms,
+            settings,
+            index=index,
+            settled=batch.settled,
+            late_acks=batch.late_acks,
+            reserves=reserves,
+            returning=returning,
+            is_reclaiming=any(one.row_id for one in batch.reclaimed),
+        )
+        plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
+        if plan.damage is not None:
+            self._on_damage(plan.damage)
+        if plan.has_more_work:
+            self._wake()
+        self._report_supply()
+        position = self._store.machine.stable_offset, self._queue.withdrawals
+        self._planned_at = None if requeues else position
+        turn.granted, turn.selected, turn.ahead = plan.granted, plan.selected, plan.ahead
+        turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
+        turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
+        turn.evicted_reason = MAXLEN if plan.evicted and settings.gives_up_expired else ""
+
+    def _report_supply(self) -> None:
+        supply, suspects = self._scheduler.supply, self._scheduler.ready_suspects
+        if suspects and not supply.records and not self._consumers.has_pooled:
+            supply = supply._replace(records=suspects)  # wakes long polls
+        self._supply.update(supply, suspects)
+        has_supply = supply.records > 0 or supply.is_partial
+        self._consumers.notify_backlog(
+            has_supply, self._scheduler.has_oversized_for, has_suspects=suspects > 0
+        )
+
+    def report_damage(self) -> None:
+        """Detaches the consumers with the error that stopped the latest turn, for when no replica
+        can repair it. They thus learn why they receive nothing, and attach again."""
+        if (damage := self._scheduler.plan.damage) is not None:
+            for consumer in self._consumers:
+                consumer.detach(refused_of(damage))

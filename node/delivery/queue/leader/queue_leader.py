@@ -1,0 +1,303 @@
+"""Serves one queue subscription on the leader of a partition.
+
+The leader holds only policy. Its decisions become a turn in the next Deliver command, and the state
+machine records those that are still valid. The leader then reads the result back by row id. A new
+leader therefore continues where its predecessor stopped, and a failed grant needs no cleanup.
+
+    next_turn ──► proposed ──► turn_ended     it was applied
+        └───────────────────► turn_failed    it was empty, or Raft refused it
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from cluster.api import RandomSource
+from cluster.interfaces import StorageError
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader import legacy_turns
+from node.delivery.queue.leader.activity import ActivityMeter
+from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
+from node.delivery.queue.leader.idle_mark import QueueIdleMark
+from node.delivery.queue.leader.isolation import SuspectIsolation
+from node.delivery.queue.leader.lease_expiry import LeaseExpiry
+from node.delivery.queue.leader.lifetime import QueueLifetime
+from node.delivery.queue.leader.planner import LeasePlanner
+from node.delivery.queue.leader.reserves import LeaseReserves
+from node.delivery.queue.leader.sessions import QueueSessions
+from node.delivery.queue.leader.settlements import QueueSettlements
+from node.delivery.queue.leader.supply import SupplyReporter
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.log.partition_growth.order import QueueHold
+from node.log.produce.overflow import Overflow
+from node.partition.commands import Append, Stamp
+from node.partition.queues.queue import Queue
+from node.partition.queues.turn import QueueTurn
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.v1 import consume_pb2 as pb
+
+_CATCH_UP_TURNS_MAX = 8
+
+
+class QueueLeader:
+    """Connects the parts that serve a queue, for one Raft term, and drives their turns.
+
+    Each part owns its state, adds its own fields to a turn, and is notified when the turn has been
+    applied. At most one turn is in flight.
+
+    `wake` requests a turn, and `wake_later` requests one that may wait briefly for an Append.
+    `on_dead_letters` is called when there are new dead letters, and `on_damage` when stored data
+    must be repaired before it can be leased. Only a partition added to its topic has a `hold`.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        reader: BatchReader,
+        *,
+        topic_id: str,
+        settings: Callable[[], QueueSettings],
+        random: RandomSource,
+        wake: Callable[[], None],
+        wake_later: Callable[[], None],
+        on_dead_letters: Callable[[], None],
+        on_damage: Callable[[StorageError], None],
+        idle_mark: QueueIdleMark,
+        hold: QueueHold | None,
+    ) -> None:
+        self.queue = queue
+        self.reader = reader
+        self.topic_id = topic_id
+        self.settings = settings
+        self.wake = wake
+        self.has_ended = False  # Leadership was lost, or the subscription was deleted.
+        self._wake_later = wake_later
+        self._on_dead_letters = on_dead_letters
+        self._synced_below = queue.next_id  # a row id
+
+        context = QueueContext(queue, reader.store, settings, wake)
+        consumers = self.consumers = ConsumerTable(queue)
+        isolation = SuspectIsolation(queue, consumers)
+        scheduler = LeaseScheduler(queue, reader, settings(), isolation, consumers.is_owner)
+        self.scheduler = scheduler
+        self.supply = SupplyReporter(consumers)
+        self.activity = ActivityMeter(context)
+        self.lease_expiry = LeaseExpiry(queue)
+        self.dead_letters = DeadLetterProgress(context, scheduler)
+        self.idle_mark = idle_mark
+        self.lifetime = QueueLifetime(context, consumers.census, self.dead_letters, idle_mark)
+        self.reserves = LeaseReserves(context, consumers, scheduler, isolation)
+        self.sessions = QueueSessions(
+            context, consumers, scheduler, isolation, self.lifetime, self.reserves
+        )
+        self.settlements = QueueSettlements(context, reader, self.sessions, random)
+        self.planner = LeasePlanner(context, consumers, scheduler, self.supply, hold, on_damage)
+        self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is urgent, because there is no consumer and no call awaits a result."""
+        rules = self.settings().rules
+        return not (
+            self.consumers
+            or (rules is not None and rules.is_watched)
+            or self.supply.watchers
+            or self.scheduler.targeting.has_callers
+            or self.scheduler.targeting.is_searching
+            or self.queue.sessions
+            or self.settlements.has_callers
+            or self.sessions.closings.has_callers
+            or self.dead_letters.has_callers
+        )
+
+    # --- requests --------------------------------------------------------------------------------
+
+    def attach(self, consumer: AttachedConsumer, *, is_shared: bool = False) -> None:
+        """Syncs first, or new leases would be sent twice. See `QueueSessions.attach`."""
+        self.sync_from_state()
+        self.sessions.attach(consumer, is_shared=is_shared)
+
+    def settle(
+        self,
+        request: pb.SettleRequest,
+        consumer: AttachedConsumer | None = None,
+        *,
+        renews_credit: bool = False,
+    ) -> asyncio.Future[bytes]:
+        """Returns the outcomes once they are durable. With `renews_credit`, `consumer` receives
+        as many records as it acknowledges: from its reserve at once, or else in the same entry."""
+        if renews_credit and consumer and self.reserves.acknowledged(consumer, request.settled):
+            if not self.reserves.may_linger(consumer):
+                self.settlements.acks.add(consumer.number)
+            return self.settlements.add(request, None)
+        if request.returned:
+            self.reserves.make_way_for(request.returned)
+        outcomes = self.settlements.add(request, consumer if renews_credit else None)
+        is_credit_needed = consumer is not None and not (renews_credit and consumer.records_left)
+        if self.scheduler.is_caught_up and not is_credit_needed:
+            self._wake_later()
+        elif consumer is not None and renews_credit:
+            self.settlements.acks.add(consumer.number)
+        else:
+            self.wake()
+        return outcomes
+
+    def admit(self, append: Append, *, index: int) -> Overflow | bool:
+        """Decides on an Append that is to be proposed at `index`. False means not yet."""
+        settings = self.settings()
+        if settings.rules is None or not settings.rules.rejects_overflow:
+            return True
+        self.sync_from_state()
+        return self.planner.admit(append, settings, index=index)
+
+    async def refresh(self) -> None:
+        """Returns when new records are classified, and due times and deadlines are processed."""
+        self.scheduler.is_classifying_all = True
+        while not self.has_ended:
+            self.wake()
+            await self.supply.next_update()
+            if not (self.supply.current.is_partial or self.lease_expiry.is_expiring):
+                return
+
+    async def catch_up(self) -> None:
+        """Returns when expired and excess records are removed, or after a few turns under load."""
+        for _ in range(_CATCH_UP_TURNS_MAX):
+            if self.has_ended:
+                return
+            self.wake()
+            await self.supply.next_update()
+            if not (self.supply.current.is_partial or self.scheduler.plan.removes_records):
+                return
+
+    # --- changes of the state machine, and time --------------------------------------------------
+
+    def sync_from_state(self) -> None:
+        """Processes what has been applied since the last call."""
+        row_ids = self.reserves.collect(range(self._synced_below, self.queue.next_id))
+        self._synced_below = self.queue.next_id
+        self.consumers.sync_from_state(self.reader.store.machine.applied_index)
+        if row_ids:
+            self._add_rows(row_ids)
+
+    def _add_rows(self, row_ids: Iterable[int]) -> None:
+        queue, applied_index = self.queue, self.reader.store.machine.applied_index
+        for row_id in row_ids:
+            if (lease := queue.leases.get(row_id)) is not None:
+                self.lease_expiry.watch(row_id)
+                self.consumers.give(row_id, lease.session, applied_index)
+            elif row_id in queue.dead_letters:
+                self.settlements.reclaims.note_dead_letters(queue.dead_letters[row_id])
+                self._on_dead_letters()
+
+    def changed(self) -> None:
+        """Must follow a command that changes the queue outside a turn, such as a seek. It may have
+        ended sessions and taken records from consumers."""
+        self.scheduler.reoffer_oversized()
+        self.reserves.give_back_all()
+        self.sync_from_state()
+        self.sessions.review_all()
+        self.wake()
+
+    def transaction_changed(self, session_id: str) -> None:
+        """Must follow a transaction's step that took records from this session, or its end."""
+        self.sync_from_state()
+        self.sessions.review(session_id)
+        self.wake()
+
+    def purged(self, spared_below: int) -> None:
+        """Notes a purge that spared the leases below this id, unless they reach no client."""
+        self.settlements.purged_below = spared_below
+        self.changed()
+
+    def pass_time(self, elapsed_ms: int) -> None:
+        """Advances the timeouts by the time that the event loop has run."""
+        self.sessions.closings.advance(elapsed_ms)
+        self.planner.update_hold()
+        self.sessions.wake_standbys()
+        self.planner.advance(elapsed_ms)
+        self.activity.observe()
+
+    def next_due_ms(self, now: Stamp) -> int | None:
+        """Returns the time until the next record is due or expires, or the next lease ends."""
+        times = []
+        if (due_at_ms := self.scheduler.backlog.next_at_ms) is not None:
+            times.append(due_at_ms - now.wall_time_ms)
+        if (end_ms := self.lease_expiry.next_ms) is not None:
+            times.append(end_ms - now.log_time_ms)
+        return min(times, default=None)
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def next_turn(self, now: Stamp, *, index: int) -> QueueTurn | None:
+        """Returns the turn for the entry at `index`, or None if there is nothing to record.
+
+        The caller must call `turn_ended` or `turn_failed` before it asks for another.
+        """
+        settings = self.settings()
+        turn = QueueTurn(self.queue.number, settings.failed_attempts_max)
+        releases = self.reserves.begin_turn(self.sessions.closings.pending)
+        batch = self.settlements.begin_turn(now, settings, releases)
+        # A reserve may have arrived since these acknowledgements did.
+        batch.renewals = [ack for ack in batch.renewals if not self.reserves.renew(*ack)]
+        self.lease_expiry.add_to(turn, now, batch)
+        requeues = bool(batch.requeues or turn.expired or self.sessions.closings.pending)
+        self.planner.add_to(
+            turn,
+            now,
+            settings,
+            batch,
+            index=index,
+            requeues=requeues,
+            reserves=self.reserves.to_fill(),
+        )
+        if self.scheduler.targeting.is_searching:
+            # A request takes many iterations of the loop, and would wait for a slice in each.
+            self._wake_later()
+        self.sessions.add_to(turn, batch)
+        self.settlements.add_to(turn, settings, batch, self.scheduler, requeues=requeues)
+        self.dead_letters.add_to(turn)
+        legacy_turns.downgrade(turn, self.reader.store.machine.machine_version)
+        if turn != QueueTurn(self.queue.number, settings.failed_attempts_max):
+            return turn
+        self.settlements.turn_ended(b"")
+        self.reserves.turn_ended(is_applied=True)
+        return None
+
+    def turn_ended(self, outcomes: bytes) -> None:
+        """Completes the turn, which this replica has applied."""
+        self.settlements.turn_ended(outcomes)
+        self.lease_expiry.turn_ended()
+        self.dead_letters.turn_ended()
+        self.sessions.turn_ended()
+        self.scheduler.turn_ended()
+        self.sync_from_state()
+        self.reserves.turn_ended(is_applied=True)
+        self.sessions.review_affected()
+
+    def turn_failed(self, index: int) -> None:
+        """Discards a turn that was not proposed at `index`. The next turn repeats its work."""
+        self.consumers.selector.begin(index)
+        self.settlements.turn_failed()
+        self.reserves.turn_ended(is_applied=False)
+        self.scheduler.turn_ended()
+        if not self.consumers:  # The queue may become idle before the next tick.
+            self.activity.observe()
+
+    def end(self, error: Exception, refusal: RequestRefused) -> None:
+        """Fails pending and future calls with `error`, and detaches consumers with `refusal`."""
+        if not self.has_ended:
+            self.scheduler.close()
+        self.has_ended = True
+        self.settlements.end(error)
+        self.sessions.closings.end(error)
+        self.dead_letters.end()
+        self.reserves.end()
+        self.supply.end(refusal)
+        for consumer in self.consumers:
+            self.consumers.remove(consumer)
+            consumer.detach(refusal)

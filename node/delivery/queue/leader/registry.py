@@ -1,0 +1,176 @@
+"""Serves the queue subscriptions of the partitions that this node leads.
+
+It streams leases to the nodes that serve the consumers, and answers their settlements.
+
+    LeaderLink ──attach──► Dispatcher (of a partition) ──► QueueLeader ──► Deliver command
+         ▲                                                      │
+         └──────────────── AttachedConsumer: committed leases ◄─┘
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Protocol
+
+from cluster.api import NotLeader, RandomSource
+from cluster.interfaces import CorruptEntry, StorageError
+from cluster.tasks import TaskGroup
+from node.base.rpc.errors import RequestRefused
+from node.delivery.passing_time import passing_ms
+from node.delivery.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
+from node.delivery.queue.leader.leader_link import LeaderLink
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
+from node.delivery.queue.scheduling.budget import WorkBudget
+from node.log.partition_growth.order import GrowthOrder
+from node.log.produce.overflow import Overflow
+from node.partition.commands import Append
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.local import LocalReplica
+from node.v1 import consume_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+_TICK_S = 0.25
+_REPAIR_RETRY_S = 1.0  # while no reachable replica has an intact copy
+
+
+class LinkCall(Protocol):
+    """Sends the responses of a streaming call."""
+
+    async def write(self, response: Any) -> None: ...
+
+
+class DispatcherRegistry:
+    """Owns a dispatcher for each partition that this node leads, and drives their timers. It calls
+    `on_dead_letters` when a queue has dead letters to move, and `on_abandoned` on every tick for a
+    declared queue that is to be deleted."""
+
+    def __init__(
+        self,
+        *,
+        router: PartitionRouter,
+        settings_of: SettingsOf,
+        random: RandomSource,
+        tasks: TaskGroup,
+        on_dead_letters: Callable[[LocalReplica, QueueLeader], None],
+    ) -> None:
+        self._router = router
+        self._tasks = tasks
+        self.on_abandoned: Callable[[LocalReplica, QueueLeader], None] = lambda *_: None
+        self.growth_order = GrowthOrder(router, tasks)
+        self.budget = WorkBudget()
+        self._context = DispatcherContext(
+            settings_of, random, self.growth_order, on_dead_letters, self._start_repair
+        )
+        self._batches = BatchCache()
+        self._dispatchers: dict[int, Dispatcher] = {}  # by group
+        self._repairing: dict[tuple[int, int], None] = {}  # group and entry, or 0 for derived rows
+        tasks.start(self._tick(), name="dispatchers")
+
+    def dispatcher(self, group_id: int) -> Dispatcher:
+        """Returns a partition's dispatcher. Raises NotLeader unless this node leads it."""
+        local = self._router.led_here(group_id)
+        if local is None:
+            raise NotLeader(f"node {self._router.node_id} does not lead group {group_id}")
+        return self._dispatcher(local)
+
+    def queue_leader(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
+        """Returns the replica and the leader of a queue.
+
+        Raises NotLeader, or RequestRefused with SUBSCRIPTION_NOT_FOUND. A subscription that was
+        just created through another node causes NO_LEADER instead, which callers retry.
+        """
+        dispatcher = self.dispatcher(group_id)
+        is_known = self._context.settings_of(subscription_id) is not None
+        if not is_known and not self._router.catalog.is_deleted(subscription_id):
+            text = f"node {self._router.node_id} has not heard of the subscription yet"
+            raise RequestRefused("NO_LEADER", text)
+        if self._is_opening(dispatcher.local, subscription_id):
+            raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
+        return dispatcher.local, dispatcher.queue(subscription_id)
+
+    def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
+        """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
+        return not len(local.store.machine.queues) or self._dispatcher(local).admit(append)
+
+    def _is_opening(self, local: LocalReplica, subscription_id: str) -> bool:
+        """Returns whether node/log/partition_growth has yet to open the queue here."""
+        if local.store.machine.queues.get(subscription_id) is not None:
+            return False
+        catalog = self._router.catalog
+        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        return topic is not None and row is not None and topic.was_added_after(local.partition, row)
+
+    def _dispatcher(self, local: LocalReplica) -> Dispatcher:
+        known = self._dispatchers.get(local.group_id)
+        if known is None or known.has_ended or known.term != local.store.leader_term:
+            if known is not None:
+                known.end()
+            topic = self._router.catalog.topic(local.topic)
+            topic_id = topic.topic_id if topic else ""  # A deleted topic loses its replicas soon.
+            reader = BatchReader(local.store, self.budget, self._batches)
+            known = Dispatcher(local, topic_id, reader, self._context)
+            self._dispatchers[local.group_id] = known
+        return known
+
+    def close(self) -> None:
+        while self._dispatchers:
+            self._dispatchers.popitem()[1].end()
+
+    def link(self) -> LeaderLink:
+        """Returns a new link for the node that serves a consumer."""
+        return LeaderLink(self.queue_leader, self._router.repair)
+
+    async def serve(self, requests: AsyncIterator[pb.ConsumeLinkRequest], call: LinkCall) -> None:
+        """Serves a link that another node has opened."""
+        link = self.link()
+
+        async def write_all() -> None:
+            async for response in link:
+                await call.write(response)
+
+        async with TaskGroup("consumer-link") as tasks:
+            writer = tasks.start(write_all(), name="writer")
+            try:
+                async for request in requests:
+                    await link.write(request)
+            finally:
+                link.cancel()
+                writer.cancel()
+
+    async def _tick(self) -> None:
+        """Drives the timeouts of all queues led here. This creates dispatchers for queues without
+        consumers too, because their sessions must end and their dead letters must move."""
+        async for elapsed_ms in passing_ms(_TICK_S):
+            for local in self._router.consumed():
+                if len(local.store.machine.queues):
+                    dispatcher = self._dispatcher(local)
+                    dispatcher.pass_time(elapsed_ms)
+                    for leader in dispatcher.abandoned(elapsed_ms):
+                        self.on_abandoned(local, leader)
+            for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
+                del self._dispatchers[group_id]
+
+    def _start_repair(self, local: LocalReplica, error: StorageError) -> None:
+        """Runs one repair at a time for each fault, although every turn reports it again."""
+        damage = local.group_id, error.index if isinstance(error, CorruptEntry) else 0
+        if damage in self._repairing:
+            return
+
+        async def repair() -> None:
+            try:
+                if not await self._router.repair(local, error):
+                    if (known := self._dispatchers.get(local.group_id)) is not None:
+                        known.report_damage()
+                    await asyncio.sleep(_REPAIR_RETRY_S)
+            finally:
+                del self._repairing[damage]
+            if (known := self._dispatchers.get(local.group_id)) is not None:
+                known.wake()
+
+        logger.warning("group %d: %s", local.group_id, error)
+        self._repairing[damage] = None
+        self._tasks.start(repair(), name=f"repair-{local.group_id}")

@@ -1,0 +1,326 @@
+"""Leases ahead for fast consumers that have a session of their own and a small window.
+
+An acknowledgement takes the next record from the session's reserve at once. It is still answered
+only when it is durable, in an entry that it shares with others and that refills the reserve.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+
+from cluster import features
+from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.isolation import SuspectIsolation
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.lease_ahead import (
+    PROMPT_S,
+    PROMPT_STREAK,
+    TickTimer,
+    may_lease_ahead,
+)
+from node.delivery.queue.scheduling.reserve import ACK_LINGER_S, RESERVE_RECORDS_MAX, Reserve
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.partition.offset_bits import first_bit
+from node.partition.queues.rows import Lease
+from node.v1 import consume_pb2 as pb
+
+WINDOW_RECORDS_MAX = 16  # A larger window hides the Raft round by itself, with fewer leases.
+_INHERITED_TICKS = 40  # A consumer has no credit until all of its partitions have a leader.
+
+
+class LeaseReserves:
+    """Keeps the reserves of one queue by session. A reserve can outlive its consumer.
+
+    Only this leader knows that a lease was never sent. A reserve that is not used in time is
+    therefore released, which does not count as a delivery. The session gets no new lease until that
+    is applied, so later records do not overtake those that return.
+    """
+
+    def __init__(
+        self,
+        context: QueueContext,
+        consumers: ConsumerTable,
+        scheduler: LeaseScheduler,
+        isolation: SuspectIsolation,
+    ) -> None:
+        self._queue, self._store, self._settings, self._wake = context
+        self._consumers = consumers
+        self._scheduler = scheduler
+        self._isolation = isolation
+        self._reserves: dict[int, Reserve] = {}
+        self._filling: list[Reserve] = []  # those offered to the latest turn
+        self._releasing: list[Reserve] = []  # those that the latest turn releases
+        self._inherited_below = self._queue.next_id  # a lease id
+        self._loop = asyncio.get_running_loop()
+        self._timer = TickTimer(self._tick)
+        self._linger_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def records(self) -> int:
+        """How many leased records have not been sent."""
+        reserved = (lease_id for one in self._reserves.values() for lease_id, _ in one.leases)
+        return sum(lease_id in self._queue.leases for lease_id in reserved)
+
+    # --- consumers -------------------------------------------------------------------------------
+
+    def acknowledged(self, consumer: AttachedConsumer, settled: Sequence[int]) -> bool:
+        """Measures a consumer's rate. Returns whether its reserve has renewed its credit."""
+        if (reserve := consumer.reserve) is None:
+            if not (consumer.number and self._is_wanted(consumer)):
+                return False
+            reserve = consumer.reserve = self._reserve_of(consumer.number)
+        reserve.ahead.acks += len(settled) // 3
+        is_prompt = not reserve.ahead.records and self._loop.time() < consumer.sent_at + PROMPT_S
+        consumer.prompt_acks = consumer.prompt_acks + 1 if is_prompt else 0
+        if consumer.prompt_acks >= PROMPT_STREAK and self._is_wanted(consumer):
+            reserve.ahead.start()
+        return self.renew(consumer, settled)
+
+    def renew(self, consumer: AttachedConsumer, settled: Sequence[int]) -> bool:
+        """Replaces acknowledged records with reserved ones. Returns False if there are none."""
+        reserve = consumer.reserve
+        if reserve is None or not self._has_next(reserve, consumer):
+            return False
+        records = reserve.replace(self._queue.leases, settled)
+        while records:
+            reserve.waiting_time.taken += 1
+            has_room = consumer.replace(*reserve.leases.popleft())
+            records = records - 1 if records > 1 and has_room else 0
+            if records and not self._has_next(reserve, consumer):
+                break
+        if not reserve.leases:
+            consumer.credit_changed(consumer)
+        return True
+
+    def may_linger(self, consumer: AttachedConsumer) -> bool:
+        """Returns whether the acknowledgement that a reserve has just renewed waits for others.
+
+        It does not if the consumer may be waiting for the answer, or will soon lack records.
+        """
+        reserve = consumer.reserve
+        assert reserve is not None
+        if not reserve.pipeline.has_room(len(reserve.replaced), self._loop.time()):
+            return False
+        if (
+            4 * len(reserve.leases) < reserve.ahead.records
+            and not reserve.proposed
+            and self._scheduler.supply.records
+        ):
+            return False
+        if self._linger_timer is None:
+            self._linger_timer = self._loop.call_later(ACK_LINGER_S, self._lingered)
+        return True
+
+    def _lingered(self) -> None:
+        self._linger_timer = None
+        for reserve in self._reserves.values():
+            if reserve.replaced:
+                reserve.pipeline.lingered(len(reserve.replaced), self._loop.time())
+        self._wake()
+
+    def spend_credit(self, consumer: AttachedConsumer) -> None:
+        """Sends the reserved records for which the consumer has unused credit."""
+        if (reserve := consumer.reserve) is None:
+            return
+        while consumer.has_credit and self._has_next(reserve, consumer):
+            reserve.waiting_time.taken += 1
+            consumer.pay(*reserve.leases.popleft())
+        consumer.credit_changed(consumer)
+
+    def _has_next(self, reserve: Reserve, consumer: AttachedConsumer) -> bool:
+        """Returns whether the first reserved lease may be sent now."""
+        if reserve.is_returning or not consumer.is_active:
+            return False
+        while reserve.leases:
+            if (lease := self._queue.leases.get(reserve.leases[0][0])) is None:
+                reserve.leases.popleft()  # It was trimmed, cancelled or purged.
+                reserve.waiting_time.taken += 1
+            elif lease.history.expires_at_ms and self._has_expired(lease):
+                self.give_back(reserve.session)
+                return False
+            else:
+                return True
+        consumer.credit_changed(consumer)
+        return False
+
+    def _has_expired(self, lease: Lease) -> bool:
+        store = self._store
+        return not store.leader_term or lease.history.expires_at_ms <= store.stamp().wall_time_ms
+
+    def _is_wanted(self, consumer: AttachedConsumer) -> bool:
+        return consumer.window_share <= WINDOW_RECORDS_MAX and self._is_allowed(consumer)
+
+    def _is_allowed(self, consumer: AttachedConsumer) -> bool:
+        """A leader of an earlier release would send an inherited reserve beyond the window."""
+        if consumer.is_shared or consumer.priority or not consumer.session.session_timeout_ms:
+            return False
+        session, settings = consumer.session, self._settings()
+        if consumer.selector or settings.message_groups:
+            return False  # A reserve is filled with whichever records are next.
+        if session.lease_ms if session.HasField("lease_ms") else settings.lease_ms:
+            return False
+        version = self._store.machine.machine_version
+        return version >= features.LEASE_RESERVES and may_lease_ahead(settings)
+
+    def bind(self, consumer: AttachedConsumer, number: int, size: Callable[[Lease], int]) -> int:
+        """Sends a returning consumer the leases that it missed, and returns how many it holds.
+
+        The last ones may be the reserve of an earlier leader, so they wait for credit again.
+        """
+        leases, reserve = self._queue.leases, self._reserves.get(number)
+        missed = [one for one in self._queue.leases_of[number] if one > consumer.last_lease_id]
+        if reserve is not None and reserve.is_in_use:
+            while reserve.leases and reserve.leases[0][0] <= consumer.last_lease_id:
+                if reserve.is_returning:
+                    break
+                reserve.leases.popleft()  # An outdated stream of the session had not received it.
+                reserve.waiting_time.taken += 1
+            reserved = {lease_id for lease_id, _ in reserve.leases}
+            missed = [lease_id for lease_id in missed if lease_id not in reserved]
+        elif missed and missed[-1] < self._inherited_below and self._is_allowed(consumer):
+            reserve = self._reserve_of(number)
+            while missed and _may_be_reserved(lease := leases[missed[-1]]):
+                reserve.leases.appendleft((missed.pop(), size(lease)))
+                reserve.inherited_ticks = _INHERITED_TICKS
+        for lease_id in missed:
+            consumer.give(lease_id)
+        consumer.reserve = reserve
+        return self._queue.held_by[number] - (reserve.uncounted(leases) if reserve else 0)
+
+    def _reserve_of(self, number: int) -> Reserve:
+        if number not in self._reserves:
+            self._reserves[number] = Reserve(number)
+            self._timer.start()
+        return self._reserves[number]
+
+    def _consumer_of(self, reserve: Reserve) -> AttachedConsumer | None:
+        session = self._queue.sessions.get(reserve.session)
+        consumer = None if session is None else self._consumers.get(session.session_id)
+        return consumer if consumer is not None and consumer.reserve is reserve else None
+
+    # --- giving back -----------------------------------------------------------------------------
+
+    def give_back(self, session: int) -> None:
+        """Makes the next turn release the session's reserve, if it has one."""
+        if (reserve := self._reserves.get(session)) is not None:
+            reserve.ahead.stop()
+            if reserve.is_in_use and not reserve.is_returning:
+                reserve.is_returning = True
+                self._wake()
+
+    def detach(self, consumer: AttachedConsumer) -> None:
+        """Keeps inherited leases for the session's next stream, which may have received them."""
+        if consumer.reserve is not None and not consumer.has_inherited_leases:
+            self.give_back(consumer.number)
+        consumer.reserve = None
+
+    def give_back_all(self) -> None:
+        for session in self._reserves:
+            self.give_back(session)
+
+    def make_way_for(self, returned: Sequence[int]) -> None:
+        """Gives back the reserves that would overtake the released records of this column."""
+        for lease_id, has_failed in zip(returned[::5], returned[3::5], strict=True):
+            if not has_failed and (lease := self._queue.leases.get(lease_id)) is not None:
+                self.give_back(lease.session)
+
+    def _tick(self) -> None:
+        for number, reserve in list(self._reserves.items()):
+            consumer, had_acks = self._consumer_of(reserve), reserve.ahead.acks > 0
+            is_wanted = consumer is not None and self._is_wanted(consumer)
+            reserve.ahead.tick(RESERVE_RECORDS_MAX if is_wanted else 0)
+            reserve.inherited_ticks = max(0, reserve.inherited_ticks - 1) if reserve.leases else 0
+            if reserve.waiting_time.tick(len(reserve.leases)) and not reserve.inherited_ticks:
+                self.give_back(number)
+            if not (had_acks or reserve.is_in_use or reserve.uncounted(self._queue.leases)):
+                del self._reserves[number]
+                if consumer is not None:
+                    consumer.reserve = None
+        if self._reserves:
+            self._timer.start()
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def begin_turn(self, closing: Iterable[int]) -> pb.SettleRequest | None:
+        """Returns the releases for this turn, which also ends the `closing` sessions."""
+        self._stop_lingering()
+        if not self._reserves:
+            return None
+        if self._is_contested():
+            self.give_back_all()
+        for session in closing:
+            self.give_back(session)
+        self._releasing = [one for one in self._reserves.values() if one.is_returning]
+        returned: list[int] = []
+        for reserve in self._releasing:
+            for lease_id, _ in reserve.leases:
+                if (lease := self._queue.leases.get(lease_id)) is not None:
+                    returned += (lease_id, lease.base_offset + first_bit(lease.bits), 1, 0, 0)
+        if not returned:
+            return None
+        return pb.SettleRequest(returned=returned, undelivered=range(len(returned) // 5))
+
+    def _is_contested(self) -> bool:
+        """Returns whether other records or other consumers must be served first."""
+        return bool(
+            self._isolation.is_active
+            or self._scheduler.supply.priority
+            or self._consumers.selector.priority_min
+            or self._consumers.active_session_id
+        )
+
+    def to_fill(self) -> list[tuple[Reserve, AttachedConsumer]]:
+        """Returns the reserves to which this turn may add leases, with their consumers."""
+        wanting = [
+            (reserve, consumer)
+            for reserve in self._reserves.values()
+            if reserve.missing > 0 and not reserve.is_returning
+            if (consumer := self._consumer_of(reserve)) is not None
+            if consumer.is_active and not consumer.is_congested
+        ]
+        self._filling = [reserve for reserve, _ in wanting]
+        return wanting
+
+    def collect(self, row_ids: Sequence[int]) -> Sequence[int]:
+        """Takes the reserved leases from the new rows, and returns the others."""
+        if not self._filling:
+            return row_ids
+        others, leases, reserves = [], self._queue.leases, self._reserves
+        for row_id in row_ids:
+            lease = leases.get(row_id)
+            reserve = None if lease is None else reserves.get(lease.session)
+            if lease and reserve and lease.bits == 1 and lease.base_offset in reserve.proposed:
+                reserve.leases.append((row_id, reserve.proposed.pop(lease.base_offset)))
+            else:
+                others.append(row_id)
+        return others
+
+    def turn_ended(self, *, is_applied: bool) -> None:
+        """Completes a turn. The leases of an applied one must have been collected."""
+        filled, released = self._filling, self._releasing if is_applied else []
+        self._filling, self._releasing = [], []
+        for reserve in filled:
+            reserve.proposed.clear()
+        for reserve in released:
+            reserve.waiting_time.taken += len(reserve.leases)
+            reserve.leases.clear()
+            reserve.is_returning = False
+            self._wake()
+        for reserve in (*filled, *released):
+            if (consumer := self._consumer_of(reserve)) is not None:
+                self.spend_credit(consumer)
+
+    def end(self) -> None:
+        self._timer.cancel()
+        self._stop_lingering()
+
+    def _stop_lingering(self) -> None:
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
+
+
+def _may_be_reserved(lease: Lease) -> bool:
+    return lease.bits == 1 and lease.history.delivery_count == 1 and not lease.expires_at_ms

@@ -1,0 +1,278 @@
+"""Admits consumers to a queue and binds them to their sessions in the state machine.
+
+attached ──► opening ──► open ──► closing ──► ended
+    └─────────────────────▲
+     its session exists
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+
+from cluster import features
+from cluster.interfaces import CorruptEntry, CorruptRow
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.isolation import SuspectIsolation
+from node.delivery.queue.leader.lifetime import QueueLifetime, abandoned, is_only_partition
+from node.delivery.queue.leader.reserves import LeaseReserves
+from node.delivery.queue.leader.session_closings import SessionClosings
+from node.delivery.queue.leader.settle_calls import SettlementBatch
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.partition.queues.presence import SessionPresence
+from node.partition.queues.rows import Lease
+from node.partition.queues.turn import QueueTurn, SessionOpening
+
+_ONE_CONSUMER = SessionPresence(1, is_exclusive=False)
+_LEASES_SAMPLED = 100
+_SESSION_ENDED = (
+    "the session has ended: the consumer was silent for longer than its timeout, the"
+    " subscription was moved or purged, or a partition lost its majority. Open a new one"
+)
+
+
+class QueueSessions:
+    """Keeps the attached consumers consistent with the replicated sessions.
+
+    A session has at most one consumer here, and keeps its leases while it has none. A consumer
+    without a session is in every turn until one opens it or finds the partition full. A consumer
+    whose session has ended is detached, because it believes that it still holds records.
+    """
+
+    def __init__(
+        self,
+        context: QueueContext,
+        consumers: ConsumerTable,
+        scheduler: LeaseScheduler,
+        isolation: SuspectIsolation,
+        lifetime: QueueLifetime,
+        reserves: LeaseReserves,
+    ) -> None:
+        self.closings = SessionClosings(context)
+        self._queue, self._store, self._settings, self._wake = context
+        self._consumers = consumers
+        self._isolation = isolation
+        self._scheduler = scheduler
+        self._lifetime = lifetime
+        self._reserves = reserves
+        self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
+
+    def attach(self, consumer: AttachedConsumer, *, is_shared: bool) -> None:
+        """Attaches the consumer in place of its session's previous one, or detaches it with a
+        refusal. A session that `is_shared` must call `report_presence` next."""
+        if (refusal := self._refusal(consumer, is_shared=is_shared)) is not None:
+            consumer.detach(refusal)
+            return
+        former = self._consumers.get(consumer.session.session_id)
+        if former is not None:
+            # A node that was cut off may not know yet that its consumer has moved to another node.
+            opened_at_ms = consumer.session.opened_at_ms
+            is_older = consumer.comes_back and opened_at_ms < former.session.opened_at_ms
+            replaced = consumer if is_older else former
+            replaced.detach(
+                RequestRefused("SESSION_REPLACED", "the session was opened again elsewhere")
+            )
+            if is_older:
+                return
+            self._remove(former)
+        consumer.is_shared = is_shared
+        self._scheduler.targeting.add(consumer)
+        self._consumers.add(consumer)
+        self._bind(consumer)
+        self._wake()
+
+    def _refusal(self, consumer: AttachedConsumer, *, is_shared: bool) -> RequestRefused | None:
+        if self._lifetime.is_abandoned():
+            return abandoned()
+        self._lifetime.renew()
+        targeting = self._scheduler.targeting
+        if consumer.selector and (refusal := targeting.refusal(consumer.selector, consumer.limits)):
+            return refusal
+        if is_shared:
+            if not self._settings().count_every_delivery:
+                self._isolation.waive()  # A window of one record would stall all its consumers.
+        elif consumer.session.session_timeout_ms:
+            if not self._consumers.census.admits(consumer.session.session_id, _ONE_CONSUMER):
+                return RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
+            if self._settings().rules is not None:
+                self._consumers.census.note_consumer()
+        return None
+
+    def report_presence(self, consumer: AttachedConsumer, presence: SessionPresence) -> bool:
+        """Sets the consumers of a shared session. Returns False if exclusive use forbids them."""
+        if presence.consumers and self._lifetime.is_abandoned():
+            self._reject(consumer, abandoned())
+        if consumer.detached is not None:
+            return True  # Its node learns the reason from the detachment.
+        self._lifetime.renew()
+        self._wake()
+        if is_admitted := self._consumers.census.report(consumer.session.session_id, presence):
+            consumer.weight = max(1, presence.consumers)
+            self._consumers.selector.update(consumer)
+        return is_admitted
+
+    def confirm_presence(self, session_id: str, confirm: Callable[[], None]) -> None:
+        """Confirms exclusive use only once a new leader would know of it, and all else at once."""
+        is_recorded = self._store.machine.machine_version >= features.DECLARED_QUEUES
+        if is_recorded and session_id == self._consumers.census.exclusive_session_id:
+            self._consumers.census.when_recorded(session_id, confirm)
+        else:
+            confirm()
+
+    def is_reserved(self) -> bool:
+        """Returns whether one session receives all records, so that a new pull would get none."""
+        self._consumers.choose_active(single_active=self._settings().single_active_consumer)
+        return bool(self._consumers.active_session_id)
+
+    def wake_standbys(self) -> None:
+        """Requests a turn if the active session is gone, as a pull's is after its last lease."""
+        active = self._consumers.active_session_id
+        if active and (
+            active not in self._queue.session_numbers or self._consumers.is_handing_over
+        ):
+            self._wake()
+
+    def record_heartbeat(self, session_id: str) -> None:
+        if (number := self._queue.session_numbers.get(session_id)) is not None:
+            self.closings.timeouts.record_heartbeat(number)
+
+    def activity(self, number: int) -> tuple[int, int]:
+        """Returns the node that serves a session, or 0 if none does, and its silence in ms."""
+        consumer = self._consumers.get(self._queue.sessions[number].session_id)
+        node_id = consumer.session.node_id if consumer is not None else 0
+        return node_id, self.closings.timeouts.silent_ms(number)
+
+    def detach(self, consumer: AttachedConsumer) -> None:
+        """Removes the consumer. Its session stays open and keeps its leases."""
+        self._remove(consumer)
+        if consumer.has_spare_credit:
+            self._wake()  # Consumers of a lower priority may have waited for it.
+
+    def _remove(self, consumer: AttachedConsumer) -> None:
+        self._reserves.detach(consumer)
+        self._scheduler.targeting.remove(consumer)
+        self._consumers.remove(consumer)
+
+    def dismiss(self, session_id: str, message: str) -> None:
+        """Detaches the session's consumer, if any, with SESSION_EXPIRED."""
+        if (consumer := self._consumers.get(session_id)) is not None:
+            self._reject(consumer, RequestRefused("SESSION_EXPIRED", message))
+
+    def kick(self, session_id: str, message: str) -> asyncio.Future[bool]:
+        """Closes a session for an operator, and sends the message to its consumer."""
+        self.dismiss(session_id, message)
+        return self.closings.close(session_id)
+
+    def _reject(self, consumer: AttachedConsumer, refusal: RequestRefused) -> None:
+        self.detach(consumer)
+        consumer.detach(refusal)
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def add_to(self, turn: QueueTurn, batch: SettlementBatch) -> None:
+        """Adds openings, closings and presence to a turn that already has its expired leases."""
+        queue, census, closing = self._queue, self._consumers.census, self.closings.pending
+        # The holders must be found now, while their leases still exist.
+        leases = queue.leases
+        holders = {leases[one].session for one in (*turn.expired, *batch.leases()) if one in leases}
+        self._affected = [
+            queue.sessions[number].session_id
+            for number in (*holders, *closing)
+            if number in queue.sessions
+        ]
+        if opening := self._consumers.opening:
+            for consumer in opening:
+                consumer.is_opening = True
+            turn.opened = tuple(
+                SessionOpening(one.session_id, one.session_timeout_ms, one.consumer_name)
+                for one in (consumer.session for consumer in opening)
+            )
+        if closing:
+            turn.closed = tuple(n for number, end in closing.items() for n in (number, end.value))
+            turn.is_only_partition = is_only_partition(self._store)
+        if turn.expired:
+            turn.disconnected = self._disconnected(turn.expired)
+        turn.presence = census.unrecorded()
+        turn.had_consumer = census.had_consumer and not queue.had_consumer
+
+    def _disconnected(self, lease_ids: Iterable[int]) -> tuple[int, ...]:
+        """Returns the sessions that hold these leases and have lost their Consume stream."""
+        numbers = dict.fromkeys(self._queue.leases[lease_id].session for lease_id in lease_ids)
+        sessions, get = ((n, self._queue.sessions[n]) for n in numbers), self._consumers.get
+        return tuple(n for n, one in sessions if one.timeout_ms and get(one.session_id) is None)
+
+    def turn_ended(self) -> None:
+        self.closings.turn_ended()
+        self.wake_standbys()
+        self._consumers.census.notify_recorded()
+
+    def review_affected(self) -> None:
+        """Updates the consumers that the applied turn concerns. Its leases must be synced first."""
+        affected = filter(None, map(self._consumers.get, self._affected))
+        for consumer in dict.fromkeys((*affected, *self._consumers.opening)):
+            self._review(consumer)
+
+    def review(self, session_id: str) -> None:
+        """Updates a session's consumer after a transaction has taken records from it."""
+        if (consumer := self._consumers.get(session_id)) is not None and consumer.number:
+            self._review(consumer)
+
+    def review_all(self) -> None:
+        """Updates the consumers after a command that may have changed any session."""
+        self.closings.timeouts.advance(0)
+        self._consumers.census.keep_exclusive_use()
+        for consumer in self._consumers:
+            if consumer.number:
+                self._review(consumer)
+
+    def _review(self, consumer: AttachedConsumer) -> None:
+        queue, session = self._queue, consumer.session
+        if consumer.number:
+            if consumer.number in queue.sessions:
+                held = queue.held_by[consumer.number]
+                consumer.sync(self._store.machine.applied_index, held, queue.leases)
+            else:
+                self._reject(consumer, RequestRefused("SESSION_EXPIRED", _SESSION_ENDED))
+        elif session.session_id in queue.session_numbers:
+            self._bind(consumer)
+            self._wake()
+        elif consumer.is_opening and not queue.has_room_for_session(session.session_timeout_ms):
+            text = "the partition has no room for another session"
+            self._reject(consumer, RequestRefused("QUOTA", text))
+
+    def _bind(self, consumer: AttachedConsumer) -> None:
+        """Binds the consumer to its session, if that is open, and resends the leases it missed."""
+        number = self._queue.session_numbers.get(consumer.session.session_id)
+        if number is None:
+            if consumer.last_lease_id:
+                self._reject(consumer, RequestRefused("SESSION_EXPIRED", _SESSION_ENDED))
+            return
+        self.closings.timeouts.record_heartbeat(number)
+        held = self._reserves.bind(consumer, number, partial(self._lease_bytes, consumer))
+        self._consumers.opening.pop(consumer, None)
+        consumer.attached(number, held, self._held_bytes(consumer, number, held))
+        self._scheduler.targeting.bind(consumer)
+        self._isolation.attach(consumer)
+        self._scheduler.reoffer_oversized()
+
+    def _held_bytes(self, consumer: AttachedConsumer, number: int, held: int) -> int:
+        """Estimates the size of `held` records of the session from its first leases."""
+        records = size = 0
+        for lease_id in islice(self._queue.leases_of[number], _LEASES_SAMPLED):
+            lease = self._queue.leases[lease_id]
+            records += lease.bits.bit_count()
+            size += self._lease_bytes(consumer, lease)
+        return held * size // max(1, records)
+
+    def _lease_bytes(self, consumer: AttachedConsumer, lease: Lease) -> int:
+        with contextlib.suppress(CorruptRow, CorruptEntry):  # repaired when the records are read
+            if (stored := self._store.find(lease.base_offset)) is not None:
+                batch_bytes = self._scheduler.sizes.estimate(stored, consumer.limits)
+                return lease.bits.bit_count() * batch_bytes // stored.record_count
+        return 0

@@ -1,0 +1,114 @@
+"""Describes a request to settle records, and the batch of such requests that one turn records."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.partition.queues.turn import EXPIRE_NOW, GiveUp
+from node.v1 import consume_pb2 as pb
+
+
+@dataclass(slots=True, eq=False)
+class SettleCall:
+    """Holds a request until its `result` is set to one outcome byte per settlement, in the order of
+    the request's columns. `renews` is the consumer whose credit its acknowledgements renew."""
+
+    request: pb.SettleRequest
+    result: asyncio.Future[bytes]
+    renews: AttachedConsumer | None
+    outcomes: bytearray = field(default_factory=bytearray)
+    counts: tuple[int, int, int, int] = field(init=False)  # the settlements in each column
+
+    def __post_init__(self) -> None:
+        request = self.request
+        self.counts = (
+            len(request.settled) // 3,
+            len(request.returned) // 5,
+            len(request.given_up),
+            len(request.extended) // 2,
+        )
+
+    @property
+    def has_whole_leases(self) -> bool:
+        """Whether a settlement covers all records that remain in a lease."""
+        request = self.request
+        is_in_columns = 0 in request.settled[2::3] or 0 in request.returned[2::5]
+        return is_in_columns or any(not one.count for one in request.given_up)
+
+    def leases(self) -> set[int]:
+        request = self.request
+        given_up = (one.lease_id for one in request.given_up)
+        return {*request.settled[::3], *request.returned[::5], *given_up}
+
+
+class Reclaim(NamedTuple):
+    """Describes an entry of `extended` that comes after its record has expired."""
+
+    entry: int
+    lease_id: int
+    offset: int
+    row_id: int  # 0 if the expiry has made the record a dead letter
+
+
+@dataclass(slots=True)
+class SettlementBatch:
+    """Holds the settlement columns of a QueueTurn, and what the scheduler must know about them."""
+
+    settled: list[int] = field(default_factory=list)
+    returned: list[int] = field(default_factory=list)
+    reasons: list[tuple[int, str]] = field(default_factory=list)
+    given_up: list[GiveUp] = field(default_factory=list)
+    extended: list[int] = field(default_factory=list)
+    extended_ranges: list[int] = field(default_factory=list)
+    undelivered: list[int] = field(default_factory=list)
+    interrupted: list[int] = field(default_factory=list)
+    reclaims: list[int] = field(default_factory=list)  # entries of `extended` that ask to reclaim
+    reclaimed: Sequence[Reclaim] = ()  # those of them whose record has expired
+    late_acks: dict[int, int] | None = None  # acknowledged bits by waiting row
+    renewals: list[tuple[AttachedConsumer, Sequence[int]]] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, calls: Iterable[SettleCall]) -> SettlementBatch:
+        """Concatenates the calls' columns. A call renews credit only in its first batch."""
+        batch = cls()
+        for call in calls:
+            if call.renews is not None:
+                batch.renewals.append((call.renews, call.request.settled))
+                call.renews = None
+            batch.add(call.request)
+        return batch
+
+    def add(self, request: pb.SettleRequest) -> None:
+        before = len(self.returned) // 5
+        self.settled += request.settled
+        if request.returned:
+            self.returned += request.returned
+            self.reasons += [(before + one.entry, one.reason) for one in request.reasons]
+            self.undelivered += [before + entry for entry in request.undelivered]
+            if request.is_interrupted:
+                failures = enumerate(request.returned[3::5], before)
+                self.interrupted += [entry for entry, has_failed in failures if not has_failed]
+        for one in request.given_up:
+            self.given_up.append(
+                GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
+            )
+        if request.extended_ranges:
+            ranges = list(request.extended_ranges)
+            ranges[::3] = [len(self.extended) // 2 + entry for entry in ranges[::3]]
+            self.extended_ranges += ranges
+        if request.reclaims:
+            self.reclaims += [len(self.extended) // 2 + entry for entry in request.reclaims]
+        self.extended += request.extended
+
+    @property
+    def requeues(self) -> bool:
+        """Whether records may leave their leases without being acknowledged."""
+        return bool(self.returned or self.given_up or EXPIRE_NOW in self.extended[1::2])
+
+    def leases(self) -> set[int]:
+        given_up = (one.lease_id for one in self.given_up)
+        return {*self.settled[::3], *self.returned[::5], *given_up, *self.extended[::2]}

@@ -1,0 +1,185 @@
+"""Carries the settlements of a queue into the log, and returns their outcomes to the callers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from cluster import features
+from cluster.api import RandomSource
+from node.delivery.queue.leader.ack_batching import AckBatcher
+from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.late_settlements import LateSettlements
+from node.delivery.queue.leader.reclaims import LeaseReclaims
+from node.delivery.queue.leader.sessions import QueueSessions
+from node.delivery.queue.leader.settle_calls import SettleCall, SettlementBatch
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.partition.commands import Stamp
+from node.partition.queues.turn import QueueTurn
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.v1 import consume_pb2 as pb
+
+_SETTLEMENTS_PER_TURN = 10_000  # They take each replica 20 ms to apply.
+_RETRY_ROWS_MAX = 10_000  # see QueueTurn.retry_rows_max
+_JITTER_PERCENT = 20  # Records that failed together are not all retried together.
+_ROUNDING_DIVISOR = 64  # A retry may be late by this fraction of its delay, to share a row.
+
+
+class QueueSettlements:
+    """Holds each call until it has a result: first as waiting, then as part of the turn in flight.
+
+    Calls enter turns in the order of their arrival and are never split. Those of a failed turn
+    return to the front of the line.
+    """
+
+    def __init__(
+        self,
+        context: QueueContext,
+        reader: BatchReader,
+        sessions: QueueSessions,
+        random: RandomSource,
+    ) -> None:
+        self._queue, self._store, _, self._wake = context
+        self.acks = AckBatcher(context.wake)
+        self.purged_below = 0  # The latest purge spared the leases with lower ids.
+        self._late = LateSettlements(context.queue)
+        self.reclaims = LeaseReclaims(context.queue, reader, self._late)
+        self._sessions = sessions
+        self._random = random
+        self._waiting: list[SettleCall] = []
+        self._in_flight: Sequence[SettleCall] = ()
+        self._own_releases = 0  # in the latest turn
+        self._error: Exception | None = None  # set once the leader has ended
+
+    @property
+    def has_callers(self) -> bool:
+        return bool(self._waiting or self._in_flight)
+
+    def add(
+        self, request: pb.SettleRequest, renews: AttachedConsumer | None
+    ) -> asyncio.Future[bytes]:
+        result: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        if self._error is None:
+            self._waiting.append(SettleCall(request, result, renews))
+        else:
+            result.set_exception(self._error)
+        return result
+
+    def begin_turn(
+        self, now: Stamp, settings: QueueSettings, own: pb.SettleRequest | None
+    ) -> SettlementBatch:
+        """Takes the calls of the next turn, and redirects settlements whose lease has ended.
+
+        `own` has the leader's own settlements. They follow the calls, and have no caller.
+        """
+        count = self._calls_that_fit()
+        self._in_flight, self._waiting = self._waiting[:count], self._waiting[count:]
+        self.acks.reset()
+        if self._waiting:
+            self._wake()
+        batch = SettlementBatch.of(self._in_flight)
+        if own is not None:
+            batch.add(own)
+        self._own_releases = 0 if own is None else len(own.returned) // 5
+        if batch.returned:
+            self._set_due_times(batch.returned, now, settings)
+        self.reclaims.redirect(batch)
+        if settings.accept_late_acks:
+            batch.late_acks = self._late.redirect(batch)
+        can_reclaim = self._store.machine.machine_version >= features.RECLAIM
+        if batch.reclaims and can_reclaim and not self._sessions.is_reserved():
+            batch.reclaimed = self.reclaims.find(batch)
+        return batch
+
+    def _calls_that_fit(self) -> int:
+        """Returns how many waiting calls may share a turn.
+
+        A turn is applied column by column, so the settlement of a whole lease could overtake an
+        earlier one of some of its records. Such calls go into separate turns.
+        """
+        waiting, count, settlements = self._waiting, 0, 0
+        has_whole_leases = any(call.has_whole_leases for call in waiting)
+        leases: set[int] = set()
+        while count < len(waiting) and settlements < _SETTLEMENTS_PER_TURN:
+            call = waiting[count]
+            if has_whole_leases:
+                named = call.leases()
+                if not leases.isdisjoint(named):
+                    break
+                leases |= named
+            settlements += sum(call.counts) + len(call.request.extended_ranges) // 3
+            count += 1
+        return count
+
+    def _set_due_times(self, returned: list[int], now: Stamp, settings: QueueSettings) -> None:
+        """Replaces the delays of SettleRequests by the wall times of a QueueTurn. A failure without
+        a delay gets the backoff of the subscription."""
+        for at in range(0, len(returned), 5):
+            lease_id, has_failed, delay = returned[at], returned[at + 3], returned[at + 4]
+            delay_ms = delay - 1
+            if not delay:
+                lease = self._queue.leases.get(lease_id) if has_failed else None
+                delay_ms = settings.retry_after_ms(lease.history.failed_attempts) if lease else 0
+                delay_ms -= delay_ms * self._random.randrange(0, _JITTER_PERCENT + 1) // 100
+            step_ms = max(1, delay_ms // _ROUNDING_DIVISOR)
+            due_at_ms = -(-(now.wall_time_ms + delay_ms) // step_ms) * step_ms
+            returned[at + 4] = due_at_ms if delay_ms else 0
+
+    def add_to(
+        self,
+        turn: QueueTurn,
+        settings: QueueSettings,
+        batch: SettlementBatch,
+        scheduler: LeaseScheduler,
+        *,
+        requeues: bool,
+    ) -> None:
+        """Adds the batch, and the rules for retries if the turn may return records to the queue."""
+        turn.settled, turn.settles_waiting = tuple(batch.settled), bool(batch.late_acks)
+        turn.returned, turn.given_up = tuple(batch.returned), tuple(batch.given_up)
+        turn.extended, turn.extended_ranges = tuple(batch.extended), tuple(batch.extended_ranges)
+        if batch.extended:
+            turn.lease_total_ms_max = settings.lease_total_ms_max
+        if batch.undelivered:
+            turn.undelivered, turn.purged_below = tuple(batch.undelivered), self.purged_below
+        turn.interrupted = tuple(batch.interrupted)
+        if batch.reclaimed:
+            turn.reclaimed = self.reclaims.column(batch.reclaimed, scheduler.backlog.key_order)
+        if requeues:
+            turn.counts_every_delivery = settings.count_every_delivery
+            turn.keeps_attempts, turn.reasons = True, tuple(batch.reasons)
+            # With keys or late acknowledgements, the leader has to know each record's row.
+            has_groups = (groups := scheduler.backlog.groups) is not None and not groups.is_unused
+            if not (settings.ordered_by_key or settings.accept_late_acks or has_groups):
+                turn.retry_rows_max = _RETRY_ROWS_MAX
+                self._late.reset()
+
+    def turn_ended(self, outcomes: bytes) -> None:
+        """Distributes the outcomes, which are ordered by column and then by call.
+
+        A call without settlements has none. It only waits for the calls before it.
+        """
+        calls, self._in_flight = self._in_flight, ()
+        at = 0
+        for column in range(4) if outcomes else ():
+            for call in calls:
+                if count := call.counts[column]:
+                    call.outcomes += outcomes[at : at + count]
+                    at += count
+            at += self._own_releases if column == 1 else 0
+        for call in calls:
+            if not call.result.done():
+                call.result.set_result(bytes(call.outcomes))
+
+    def turn_failed(self) -> None:
+        self._waiting, self._in_flight = [*self._in_flight, *self._waiting], ()
+
+    def end(self, error: Exception) -> None:
+        self._error = error
+        self.acks.reset()
+        for call in (*self._in_flight, *self._waiting):
+            if not call.result.done():
+                call.result.set_exception(error)
+        self._in_flight, self._waiting = (), []

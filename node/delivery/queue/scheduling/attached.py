@@ -1,0 +1,335 @@
+"""Tracks a consumer's credit and outgoing leases on the leader of one partition."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.receipts import RECEIPT_BYTES_MAX
+from node.delivery.queue.scheduling.reserve import Reserve
+from node.log.read.request import ReceiveLimits
+from node.partition.queues.rows import Lease
+from node.v1 import consume_pb2 as pb
+
+_MORE_COMES = pb.BACKLOG_STATE_UNSPECIFIED
+_IDLE = pb.BACKLOG_STATE_IDLE
+_STARVED = pb.BACKLOG_STATE_STARVED
+
+# A consumer gets no further lease while this many wait for its link.
+_UNSENT_MAX = 64
+
+
+def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
+    pulls = not session.session_timeout_ms  # its records come with receipts
+    receipt_bytes = RECEIPT_BYTES_MAX if pulls else 0
+    return ReceiveLimits(session.message_bytes_max, session.accepts_zstd, receipt_bytes)
+
+
+class AttachedConsumer:
+    """Represents a consumer on the leader of one partition.
+
+    The serving node counts `held + allowed - given` against the window, so only an Allow may raise
+    that sum. A grant moves credit to `given` and `held` when it is proposed. Credit renewed by an
+    acknowledgement replaces held records one for one, and therefore needs no report. The records
+    of a `reserve` count as held only from the moment at which they are sent.
+
+    `number` identifies the session in this partition and is 0 until it is open. `last_lease_id` is
+    the last lease that a returning session received; `comes_back` means that it returns on the same
+    stream. `changed` is called when there is something to send, and `wake` to request a turn.
+    """
+
+    def __init__(
+        self,
+        session: pb.OpenConsumer,
+        *,
+        partition: int,
+        last_lease_id: int,
+        changed: Callable[[AttachedConsumer], None],
+        wake: Callable[[], None],
+        comes_back: bool = False,
+    ) -> None:
+        self.session = session
+        self.partition = partition
+        self.last_lease_id = last_lease_id
+        self.comes_back = comes_back
+        self.limits = limits_of(session)
+        self.priority = session.priority
+        self.selector = session.selector
+        self.has_offer = False  # records wait that only it, or others with its selector, may get
+        self.served_at = 0  # the queue's count of granted records after its latest grant
+        self.is_pooled = session.is_pooled
+        self.number = 0
+        self.is_opening = False
+        self.is_standby = False  # another session has exclusive use or is the single active one
+        self.is_shared = False
+        self.sent_at = 0.0  # the loop time of its latest delivery
+        self.prompt_acks = 0  # in a row
+        self.reserve: Reserve | None = None
+        self.weight = 1  # the consumers that share its session
+        self.turn_shares = 0  # granted since it last yielded to another consumer
+        self.has_spare_credit = False  # in any partition
+        self.unsent: deque[int] = deque()  # lease ids
+        self.skipped: deque[int] = deque()  # offsets of records too large for it
+        self.detached: RequestRefused | None = None
+        self.credit_changed: Callable[[AttachedConsumer], None] = lambda _consumer: None
+        self.proposed_records = 0
+        self._proposed: deque[tuple[int, int]] = deque()  # entry, records
+        self._state = pb.ConsumerState(
+            partition=partition,
+            is_pooled=self.is_pooled,
+            backlog=_IDLE if self.is_pooled else _MORE_COMES,
+        )
+        self._is_state_due = False
+        self.awaits_suspect = False
+        self.volunteers = False  # it is idle in all partitions and asks for a suspect
+        self._isolation_count = self._confirmed_isolation = 0
+        # Renewed credit is valid from the entry that carries the acknowledgement until it applies.
+        self._renewal_index = self._renewed_records = self._renewed_bytes = 0
+        self._changed = changed
+        self._wake = wake
+
+    @property
+    def is_active(self) -> bool:
+        is_draining = self._state.isolation > self._confirmed_isolation
+        is_left_out = self.is_standby or is_draining or self._state.has_groups
+        return bool(self.number) and not is_left_out and self.detached is None
+
+    @property
+    def is_congested(self) -> bool:
+        return len(self.unsent) >= _UNSENT_MAX
+
+    @property
+    def is_in_flight(self) -> bool:
+        return bool(self._proposed or self._renewal_index)
+
+    @property
+    def has_backlog(self) -> bool:
+        return self._state.backlog != _IDLE
+
+    @property
+    def has_credit(self) -> bool:
+        return self._unused()[0] > 0
+
+    @property
+    def window_share(self) -> int:
+        """Returns the part of the consumer's window that this partition has."""
+        return self._state.held_records + self._unused()[0]
+
+    @property
+    def has_inherited_leases(self) -> bool:
+        """Whether leases of an earlier leader wait for credit. No supply report shows them."""
+        reserve = self.reserve
+        return reserve is not None and bool(reserve.inherited_ticks and reserve.leases)
+
+    @property
+    def records_left(self) -> int:
+        """Returns how many records it may be granted. One always fits into the remaining bytes."""
+        if len(self.unsent) >= _UNSENT_MAX or (self.reserve is not None and self.reserve.is_in_use):
+            return 0
+        return self._unused()[0] + self._renewed_records
+
+    @property
+    def bytes_left(self) -> int:
+        return self._unused()[1] + self._renewed_bytes
+
+    def _unused(self) -> tuple[int, int]:
+        state = self._state
+        records = state.allowed_records - state.given_records
+        size = state.allowed_bytes - state.given_bytes
+        return (records, size) if records > 0 and size > 0 else (0, 0)
+
+    # --- credit ----------------------------------------------------------------------------------
+
+    def allow(self, allow: pb.Allow) -> None:
+        """Sets the credit totals. Credit that is already spent cannot be recalled."""
+        state = self._state
+        is_recall = allow.records < state.allowed_records or allow.bytes < state.allowed_bytes
+        state.allow_number = allow.number
+        self._confirmed_isolation = allow.isolation
+        self.volunteers = allow.volunteers
+        state.allowed_records = max(allow.records, state.given_records)
+        state.allowed_bytes = max(allow.bytes, state.given_bytes)
+        if is_recall or not self._unused()[0]:
+            self._report()
+        elif state.backlog == _STARVED:
+            state.backlog = _MORE_COMES  # so that a new starvation is reported
+        self.credit_changed(self)
+        self._wake()
+
+    def set_spare_credit(self, has_spare_credit: bool) -> None:
+        self.has_spare_credit = has_spare_credit
+        self.credit_changed(self)
+        self._wake()
+
+    def renew(self, index: int, records: int) -> None:
+        """Makes the credit of records that the entry at `index` acknowledges available at once."""
+        state = self._state
+        self._renewal_index = index
+        self._renewed_records += records
+        self._renewed_bytes += records * max(1, -(-state.held_bytes // max(1, state.held_records)))
+        self.credit_changed(self)
+
+    def propose(self, index: int, records: int, size: int) -> None:
+        """Spends credit, renewed credit first, on a grant in the entry at `index`."""
+        self._proposed.append((index, records))
+        self.proposed_records += records
+        renewed_records = min(records, self._renewed_records)
+        renewed_bytes = min(size, self._renewed_bytes)
+        self._renewed_records -= renewed_records
+        self._renewed_bytes -= renewed_bytes
+        if not self._renewed_records and self._renewed_bytes > size:
+            # Smaller records have replaced larger ones, so the window may have room for more.
+            self._state.held_bytes = max(size, self._state.held_bytes - self._renewed_bytes)
+            self._report()
+        if not (self._renewed_records and self._renewed_bytes):
+            self._renewed_records = self._renewed_bytes = 0
+        if records == renewed_records and size == renewed_bytes:
+            return
+        self._spend(records - renewed_records, size - renewed_bytes)
+
+    def pay(self, lease_id: int, size: int) -> None:
+        """Spends credit on a lease of its reserve, and sends it."""
+        self._spend(1, size)
+        self.give(lease_id)
+        if self.has_backlog:
+            self._wake()
+
+    def replace(self, lease_id: int, size: int) -> bool:
+        """Sends a lease of its reserve in place of an acknowledged record. Returns False if it is
+        larger, so that the window may have no room for more."""
+        state = self._state
+        freed = -(-state.held_bytes // max(1, state.held_records))
+        if size > freed:
+            self._spend(0, size - freed)
+        elif 2 * size < freed:
+            state.held_bytes -= freed - size
+            self._report()
+        self.give(lease_id)
+        return size <= freed
+
+    def _spend(self, records: int, size: int) -> None:
+        state = self._state
+        state.given_records += records
+        state.held_records += records
+        state.given_bytes += size
+        state.held_bytes += size
+        if self.is_pooled and not self._unused()[0]:
+            self._report()
+
+    def not_proposed(self, index: int) -> None:
+        """Discards what was prepared for a rejected entry. The next `sync` frees its credit."""
+        while self._proposed and self._proposed[-1][0] >= index:
+            self.proposed_records -= self._proposed.pop()[1]
+            self._wake()
+        if self._renewal_index >= index:
+            self._end_renewal()
+
+    def sync(self, applied_index: int, leased_records: int, leases: Mapping[int, Lease]) -> None:
+        """Takes the number of records that the session holds from the state machine."""
+        while self._proposed and self._proposed[0][0] <= applied_index:
+            self.proposed_records -= self._proposed.popleft()[1]
+        if self._renewal_index > applied_index:
+            return  # reporting its records as free would let their credit be spent twice
+        if self._renewal_index:
+            self._end_renewal()
+        state, held_records = self._state, leased_records + self.proposed_records
+        if self.reserve is not None:
+            held_records -= self.reserve.uncounted(leases)
+        if held_records != state.held_records:
+            # The sizes of single records are not known, so the average is used.
+            state.held_bytes = state.held_bytes * held_records // max(1, state.held_records)
+            state.held_records = held_records
+            self._report()
+
+    def _end_renewal(self) -> None:
+        is_unspent = self._renewed_records > 0
+        self._renewal_index = self._renewed_records = self._renewed_bytes = 0
+        if is_unspent:
+            self.credit_changed(self)
+
+    # --- suspects --------------------------------------------------------------------------------
+
+    def begin_isolation(self) -> None:
+        """Asks for a window of one record. The consumer is inactive until its node confirms."""
+        self._state.isolation = self._isolation_count = self._isolation_count + 1
+        self._report()
+        self.credit_changed(self)
+
+    def end_isolation(self) -> None:
+        self._state.isolation, self.awaits_suspect = 0, False
+        self._report()
+        self.credit_changed(self)
+
+    def await_suspect(self, is_ready: bool) -> None:
+        """Records whether a suspect is ready, which counts as backlog for this consumer alone."""
+        self.awaits_suspect = is_ready and self.is_active
+        self.credit_changed(self)
+
+    # --- outgoing messages -----------------------------------------------------------------------
+
+    def attached(self, number: int, held_records: int, held_bytes: int) -> None:
+        """Records that the session is open, and what it already holds."""
+        self.number = number
+        self._state.held_records, self._state.held_bytes = held_records, held_bytes
+        self._report()
+        self.credit_changed(self)
+
+    def note_groups(self) -> None:
+        """Stops serving a session that avoids message groups, so that its node replaces it."""
+        if self.session.avoids_groups:
+            self._state.has_groups = True
+            self._report()
+            self.credit_changed(self)
+
+    def give(self, lease_id: int) -> None:
+        """Queues a committed lease for sending."""
+        self.unsent.append(lease_id)
+        if len(self.unsent) == _UNSENT_MAX:
+            self.credit_changed(self)
+        self._changed(self)
+
+    def skip(self, offset: int) -> None:
+        """Queues the notice that a record is too large for this consumer."""
+        self.skipped.append(offset)
+        self._changed(self)
+
+    def detach(self, why: RequestRefused) -> None:
+        """Ends delivery from this partition."""
+        self.detached = why
+        self.unsent.clear()
+        self.credit_changed(self)
+        self._changed(self)
+
+    def set_backlog(self, has_more: bool) -> None:
+        """Records whether more credit would get this particular consumer more records."""
+        backlog = _IDLE
+        if has_more:
+            backlog = _MORE_COMES if self._unused()[0] else _STARVED
+        if backlog != self._state.backlog:
+            self._state.backlog = backlog
+            if backlog != _MORE_COMES:
+                self._report()
+
+    def next_lease(self) -> int:
+        """Returns the next lease to send."""
+        lease_id = self.unsent.popleft()
+        if len(self.unsent) == _UNSENT_MAX - 1:
+            self.credit_changed(self)
+            self._wake()
+        return lease_id
+
+    def next_state(self) -> pb.ConsumerState | None:
+        """Returns the state to send, or None if the serving node is up to date."""
+        if not self._is_state_due:
+            return None
+        self._is_state_due = False
+        state = pb.ConsumerState()
+        state.CopyFrom(self._state)
+        return state
+
+    def _report(self) -> None:
+        # The serving node takes the first state as proof that the session is open.
+        if self.number:
+            self._is_state_due = True
+            self._changed(self)

@@ -1,0 +1,226 @@
+"""Applies the eligibility policies to the waiting rows of a queue as they change."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import ROW_US
+from node.delivery.queue.scheduling.classification import Classifier
+from node.delivery.queue.scheduling.delay import DelayPolicy
+from node.delivery.queue.scheduling.expiry import ExpiryPolicy
+from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
+from node.delivery.queue.scheduling.oversized import OversizedRecords
+from node.delivery.queue.scheduling.policy import EligibilityPolicy
+from node.delivery.queue.scheduling.ready_rows import ReadyRows
+from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.groups import MessageGroups
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting
+from node.store.metadata.topics.subscription_settings import QueueSettings
+
+
+class BacklogIndex:
+    """Holds everything that the leader derives from a queue's rows.
+
+    Once `sync_from_state` has returned True, `ready` has the records that every policy admits. The
+    index is built in time slices, so a new leader with a large backlog stays responsive.
+    """
+
+    def __init__(
+        self, queue: Queue, reader: BatchReader, settings: QueueSettings, waived_below: int = 0
+    ) -> None:
+        self._waived_below = waived_below
+        self._queue = queue
+        self._budget = reader.budget
+        self._tracked: dict[int, Waiting] = {}  # each row as the policies last saw it
+        self._changed = OrderedDict.fromkeys(queue.waiting)  # rows to be tracked again
+        self._stale: dict[int, None] = {}  # rows whose eligible bits are to be computed again
+        self._withdrawals = queue.withdrawals
+        self._next_id = queue.next_id
+        self.now_ms = 0  # the wall time of the last `sync_from_state`
+        self.ready = ReadyRows(is_strict=settings.rules is not None)
+        self.suspects = ReadyRows()  # also ready, but only for isolated consumers
+        self.classifier = Classifier(queue, reader, settings)
+        self.delay = DelayPolicy(queue, reader, self.mark_changed)
+        self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
+        self.oversized = OversizedRecords(self._stale.setdefault)
+        self.invalidate = self._stale.setdefault
+        self.key_order: KeyOrderPolicy | None = None
+        self.groups: MessageGroups | None = None
+        self._available: AvailableRows | None = None
+        self._policies: list[EligibilityPolicy] = [self.delay, self.expiry, self.oversized]
+        if settings.ordered_by_key:
+            self.key_order = KeyOrderPolicy(queue, reader, self.delay, self._stale.setdefault)
+            self._policies.append(self.key_order)
+            for lease_id in (*queue.leases, *queue.prepared):
+                self.key_order.track_lease(lease_id)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `ready` may lag behind the rows."""
+        self._find_changes()
+        keyed = self.key_order or self.groups
+        return bool(self._changed or self._stale or (keyed and keyed.has_work))
+
+    def publish_to(self, available: AvailableRows | None, groups: MessageGroups | None) -> None:
+        """Keeps `available` current from now on. `groups` must be given before the first sync."""
+        if available is not None and available is not self._available:
+            self._stale.update(dict.fromkeys(self._tracked))
+        if groups is not None and self.groups is None:
+            self.groups = groups
+            self._policies.append(groups)
+        self._available = available
+
+    @property
+    def next_at_ms(self) -> int | None:
+        """The wall time at which the next row is due or expires."""
+        due_ms, expiry_ms = self.delay.next_at_ms, self.expiry.next_at_ms
+        return min(due_ms, expiry_ms) if due_ms and expiry_ms else due_ms or expiry_ms
+
+    @property
+    def due_retry_records(self) -> int:
+        """How many of the queue's `delayed_records` have become due."""
+        return self._records_in(self.delay.due_retries)
+
+    @property
+    def due_records(self) -> int:
+        """How many waiting records are due and not expired, whichever consumer they wait for."""
+        queue, retries = self._queue, self.delay.due_retries
+        expired = (
+            row_id
+            for row_id in self.expiry.expired_rows
+            if row_id in retries
+            or (row_id in queue.waiting and not queue.waiting[row_id].due_at_ms)
+        )
+        due = queue.waiting_records - queue.delayed_records + self.due_retry_records
+        return due - self._records_in(expired)
+
+    def is_due(self, row: Waiting) -> bool:
+        """Returns whether `due_records` includes the row. Delayed ones must be promoted first."""
+        if 0 < row.history.expires_at_ms <= self.now_ms:
+            return False
+        return not row.due_at_ms or (
+            row.history.delivery_count > 0 and row.due_at_ms <= self.now_ms
+        )
+
+    def is_current(self, now_ms: int) -> bool:
+        """Returns whether `due_records` is exact at this time."""
+        self._find_changes()
+        return not (self._changed or 0 < (self.next_at_ms or 0) <= now_ms)
+
+    def _records_in(self, row_ids: Iterable[int]) -> int:
+        return sum(row.bits.bit_count() for row in map(self._queue.waiting.get, row_ids) if row)
+
+    def needs_isolation(self, row_id: int, row: Waiting) -> bool:
+        return row.history.is_suspect and row_id >= self._waived_below
+
+    def may_follow(self, row_id: int, row: Waiting, bits: int) -> bool:
+        """Returns whether only key order keeps these records from being ready."""
+        policies = self.delay, self.expiry, self.oversized
+        is_held_back = any(bits & ~policy.eligible(row_id, row) for policy in policies)
+        return not (is_held_back or self.needs_isolation(row_id, row))
+
+    def withhold(self, row_id: int, bits: int) -> None:
+        """Keeps records from being leased in the turn that removes them from their row."""
+        self.ready.withhold(row_id, bits)
+        self.suspects.withhold(row_id, bits)
+        if self._available is not None:
+            self._available.take(row_id, bits)
+
+    def mark_changed(self, row_id: int) -> None:
+        self._changed[row_id] = None
+
+    def sync_from_state(
+        self,
+        now_ms: int,
+        settled: Sequence[int],
+        *,
+        can_promote: bool,
+        returning: Iterable[int] = (),
+    ) -> bool:
+        """Catches up with the rows and the time. Returns whether records may be leased.
+
+        The turn acknowledges the records in `settled`, and may requeue those of `returning` leases.
+        """
+        self.now_ms = now_ms
+        self._find_changes()
+        keyed = self.key_order or self.groups
+        if not (self._tracked or self._changed or self._stale or keyed or self.next_at_ms):
+            return True
+        if self.groups is not None:
+            self.groups.set_time(now_ms)
+        if not self._track_changed():
+            return False
+        self.delay.advance(now_ms)
+        self.expiry.advance(now_ms)
+        if not self._track_changed():
+            return False
+        if self.key_order is not None:
+            self.key_order.advance(settled, self.delay.overdue_from if can_promote else None)
+        if self.groups is not None and not self.groups.advance(returning):
+            return False
+        has_time = self._budget.time_slice()
+        while self._stale and has_time():
+            self._budget.spend(ROW_US)
+            self._refresh(self._stale.popitem()[0])
+        return not self._stale
+
+    def _find_changes(self) -> None:
+        queue = self._queue
+        for row_id in range(self._next_id, queue.next_id):
+            if row_id in queue.waiting:
+                self._changed[row_id] = None
+            elif self.key_order is not None:
+                self.key_order.track_lease(row_id)
+            elif self.groups is not None:
+                self.groups.track_held(row_id)
+        self._next_id = queue.next_id
+        if self._withdrawals != queue.withdrawals:
+            self._withdrawals = queue.withdrawals
+            for row_id, row in self._tracked.items():
+                if queue.waiting.get(row_id) is not row:  # rows are never changed in place
+                    self._changed[row_id] = None
+
+    def _track_changed(self) -> bool:
+        has_time = self._budget.time_slice()
+        while self._changed and has_time():
+            self._budget.spend(ROW_US)
+            row_id, _ = self._changed.popitem(last=False)
+            row = self._queue.waiting.get(row_id)
+            if row is None:
+                self._tracked.pop(row_id, None)
+                self.ready.requeued_at.pop(row_id, None)
+            else:
+                if row_id not in self._tracked:
+                    self.classifier.track(row_id, row)
+                    if end := self.classifier.requeue_behind(row):
+                        self.ready.requeued_at[row_id] = end
+                self._tracked[row_id] = row
+            for policy in self._policies:
+                policy.track(row_id, row)
+            self._stale[row_id] = None
+        return not self._changed
+
+    def _refresh(self, row_id: int) -> None:
+        row = self._queue.waiting.get(row_id)
+        if row is None:
+            self.ready.remove(row_id)
+            self.suspects.remove(row_id)
+            if self._available is not None:
+                self._available.remove(row_id)
+            return
+        bits = row.bits
+        for policy in self._policies:
+            bits &= policy.eligible(row_id, row)
+        (self.suspects if self.needs_isolation(row_id, row) else self.ready).put(row_id, row, bits)
+        if self._available is not None:
+            self._available.put(row_id, row, self._available_bits(row_id, row))
+
+    def _available_bits(self, row_id: int, row: Waiting) -> int:
+        """Applies the policies whose answer is the same for every consumer."""
+        if self.needs_isolation(row_id, row):
+            return 0
+        bits = row.bits & self.delay.eligible(row_id, row) & self.expiry.eligible(row_id, row)
+        return bits if self.key_order is None else bits & self.key_order.eligible(row_id, row)

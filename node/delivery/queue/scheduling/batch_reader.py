@@ -1,0 +1,246 @@
+"""Reads and decodes each stored batch once for all queues of its partition."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from zlib import crc32
+
+from node.base.filters.subjects import SubjectTrie, matches_subject
+from node.base.records.batches import BatchCutter
+from node.base.records.compression import decompressed
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.records.sparse import padded
+from node.delivery.queue.scheduling.budget import (
+    BATCH_US,
+    BYTES_PER_US,
+    RECORD_US,
+    ROW_US,
+    WorkBudget,
+)
+from node.partition.offset_bits import first_bit, offsets_of, run_bits
+from node.store.replica.store import PartitionStore, row_columns
+from node.store.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
+from quorumq.v1.records_pb2 import Record, RecordBatch
+
+CACHE_BYTES_MAX = 32 << 20
+_ROWS_BYTES_MAX, _ROW_OVERHEAD_BYTES = 8 << 20, 400
+_BATCH_OVERHEAD_BYTES, _RECORD_OVERHEAD_BYTES = 2_000, 150
+_CUTTER_RECORD_BYTES = 48  # an array slot, with room for the array's growth
+_SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many steps
+
+
+@dataclass(slots=True)
+class _SubjectMatches:
+    """Holds the matching places from `first` to `end`, for one generation of the trie."""
+
+    generation: int
+    first: int
+    end: int
+    bits: dict[str, int] = field(default_factory=dict)
+    undecided: int = 0  # The trie gave up at these places, so each queue matches them itself.
+
+
+@dataclass(slots=True)
+class DecodedBatch:
+    """Holds the parts of a batch that some queue has needed, and their estimated size."""
+
+    size_bytes: int = 0
+    columns: Columns | None = None
+    body: RecordBatch | None = None
+    cutter: BatchCutter | None = None
+    matches: _SubjectMatches | None = None
+    has_keys: bool | None = None
+
+
+class BatchCache:
+    """Keeps the most recently used decoded batches of a node, and recently read index rows."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self._batches: OrderedDict[tuple[object, int], DecodedBatch] = OrderedDict()
+        self._rows: dict[object, tuple[list[int], list[RecordRow]]] = {}  # sorted by base offset
+        self._rows_bytes = 0
+
+    def row_at(self, owner: object, offset: int) -> RecordRow | None:
+        offsets, rows = self._rows.get(owner) or ([], [])
+        at = bisect_right(offsets, offset)
+        return rows[at - 1] if at and offset < rows[at - 1].next_offset else None
+
+    def add_row(self, owner: object, row: RecordRow) -> None:
+        if self._rows_bytes > _ROWS_BYTES_MAX:  # rows are too cheap to be worth an LRU order
+            self._rows, self._rows_bytes = {}, 0
+        offsets, rows = self._rows.setdefault(owner, ([], []))
+        at = bisect_right(offsets, row.base_offset)
+        if not at or offsets[at - 1] != row.base_offset:
+            offsets.insert(at, row.base_offset)
+            rows.insert(at, row)
+            self._rows_bytes += _ROW_OVERHEAD_BYTES + len(row.columns)
+
+    def get(self, owner: object, base_offset: int) -> DecodedBatch:
+        """Returns the batch's entry, which is empty after a miss."""
+        key = owner, base_offset
+        batch = self._batches.get(key)
+        if batch is None:
+            batch = self._batches[key] = DecodedBatch()
+            self.grow(batch, _BATCH_OVERHEAD_BYTES)
+        else:
+            self._batches.move_to_end(key)
+        return batch
+
+    def grow(self, batch: DecodedBatch, size_bytes: int) -> None:
+        """Accounts for a new part of the entry that `get` returned last, which is never evicted."""
+        batch.size_bytes += size_bytes
+        self.size_bytes += size_bytes
+        while self.size_bytes > CACHE_BYTES_MAX and len(self._batches) > 1:
+            self.size_bytes -= self._batches.popitem(last=False)[1].size_bytes
+
+
+class BatchReader:
+    """Reads the batches of one partition and charges the work to the node's budget.
+
+    A place is the position of a record in its batch. Reads raise CorruptRow or CorruptEntry.
+    """
+
+    def __init__(self, store: PartitionStore, budget: WorkBudget, cache: BatchCache) -> None:
+        self.store = store
+        self.budget = budget
+        self.subjects = SubjectTrie()
+        self._cache = cache
+        self._owner = object()  # unlike `self`, this does not keep the replica alive in the cache
+
+    def lookup(self, offset: int) -> RecordRow | None:
+        """Returns the batch that holds the offset, or None if it was trimmed."""
+        stored = self._cached_row(offset)
+        if stored is None and (stored := self.store.find(offset)) is not None:
+            self._cache.add_row(self._owner, stored)
+        return stored
+
+    def find(self, offset: int) -> RecordRow:
+        """Returns the batch of an unsettled record."""
+        stored = self.lookup(offset)
+        assert stored is not None, f"record {offset} is unsettled but not stored"
+        return stored
+
+    def select(self, stored: RecordRow, places: Sequence[int]) -> bytes:
+        """Returns a batch of the records at these ascending places."""
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.cutter is None:
+            batch.cutter = BatchCutter(self.store.batch(stored), uncompressed_bytes_max=BYTES_LIMIT)
+            self._cache.grow(
+                batch, batch.cutter.size_bytes + _CUTTER_RECORD_BYTES * stored.record_count
+            )
+        return batch.cutter.select(places)
+
+    def scan(self, offset: int) -> Iterator[RecordRow]:
+        """Yields the stable batches from the one that holds `offset`."""
+        end = self.store.machine.stable_offset
+        while (cached := self._cached_row(offset)) is not None:
+            self.budget.spend(ROW_US)
+            yield cached
+            offset = self.store.machine.live_offset(cached.next_offset)
+        for stored in self.store.live_rows(offset) if offset < end else ():
+            if stored.base_offset >= end:
+                return
+            self.budget.spend(BATCH_US)
+            self._cache.add_row(self._owner, stored)
+            yield stored
+            if stored.next_offset >= end:
+                return
+
+    def split(self, base_offset: int, bits: int) -> Iterator[tuple[RecordRow, int]]:
+        """Yields each batch that holds some of these records, with its share of `bits`."""
+        while bits:
+            before = bits
+            for stored in self.scan(base_offset + first_bit(bits)):
+                end = stored.next_offset - base_offset
+                if share := bits & run_bits(0, end):
+                    yield stored, share
+                    bits ^= share
+                if not bits or first_bit(bits) - end > _SEEK_BATCHES * stored.record_count:
+                    break
+            assert bits != before, f"records from {base_offset} on are unsettled but not stored"
+
+    def columns(self, stored: RecordRow) -> Columns:
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.columns is None:
+            batch.columns = Columns.FromString(row_columns(stored))
+            self._decoded(batch, 8 * len(stored.columns))  # a one-byte varint becomes an int64
+        return batch.columns
+
+    def records(self, stored: RecordRow) -> Sequence[Record]:
+        return self._body(stored).records.records
+
+    def has_keys(self, stored: RecordRow) -> bool:
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.has_keys is None:
+            batch.has_keys = any(record.HasField("key") for record in self.records(stored))
+            self.budget.spend(stored.record_count // 8)
+        return batch.has_keys
+
+    def keys(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
+        """Returns the crc32 of the key at each of the ascending places, or None without a key."""
+        body = self._body(stored)
+        if column := body.key_hashes:
+            is_run = places[-1] - places[0] < len(places)
+            hashes = column[places[0] : places[-1] + 1] if is_run else [column[n] for n in places]
+            if all(hashes):  # 0 stands for both an empty key and none
+                return hashes
+        records = map(body.records.records.__getitem__, places)
+        return [crc32(record.key) if record.HasField("key") else None for record in records]
+
+    def match(self, stored: RecordRow, pattern: str, first: int, end: int) -> tuple[int, int]:
+        """Matches the subjects from place `first` to `end` against all patterns in `subjects`.
+
+        Returns the bits that match `pattern` and the place reached, which is below `end` if one
+        time slice was not enough.
+        """
+        trie, records = self.subjects, self.records(stored)
+        batch = self._cache.get(self._owner, stored.base_offset)
+        matches, has_time = batch.matches, self.budget.time_slice()
+        if (
+            matches is None
+            or matches.generation < trie.generation_of(pattern)
+            or not matches.first <= first <= matches.end
+        ):
+            matches = batch.matches = _SubjectMatches(trie.generation, first, first)
+        known = len(matches.bits)
+        while matches.end < end:
+            patterns, steps = trie.match(records[matches.end].subject)
+            if patterns is None:
+                matches.undecided |= 1 << matches.end
+            for found in patterns or ():
+                matches.bits[found] = matches.bits.get(found, 0) | 1 << matches.end
+            matches.end += 1
+            self.budget.spend(RECORD_US * (1 + steps + len(patterns or ())))
+            if not has_time():
+                break
+        self._cache.grow(batch, (len(matches.bits) - known) * (64 + stored.record_count // 8))
+        bits, end = matches.bits.get(pattern, 0), min(end, matches.end)
+        for place in offsets_of(0, matches.undecided & run_bits(first, end - first)):
+            subject = records[place].subject
+            bits |= matches_subject(pattern, subject) << place
+            self.budget.spend(RECORD_US * len(subject) // 4)
+            if not has_time():
+                return bits, place + 1
+        return bits, end
+
+    def _cached_row(self, offset: int) -> RecordRow | None:
+        if self.store.machine.live_offset(offset) != offset:
+            return None
+        return self._cache.row_at(self._owner, offset)
+
+    def _body(self, stored: RecordRow) -> RecordBatch:
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.body is None:
+            data = decompressed(self.store.batch(stored))
+            batch.body = padded(RecordBatch.FromString(data), stored.record_count)
+            self._decoded(batch, len(data) + stored.record_count * _RECORD_OVERHEAD_BYTES)
+        return batch.body
+
+    def _decoded(self, batch: DecodedBatch, size_bytes: int) -> None:
+        self.budget.spend(BATCH_US + size_bytes // BYTES_PER_US)
+        self._cache.grow(batch, size_bytes)

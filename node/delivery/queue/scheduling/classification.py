@@ -1,0 +1,368 @@
+"""Groups records that cannot simply be leased in offset order into waiting rows."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from cluster import features
+from node.base.filters.cel import record_filter
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import Selector, compile_selector, compiling_us
+from node.base.records.ingest import FEATURES, SCHEDULED
+from node.base.records.steps import Steps
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import RECORD_US, ROW_US
+from node.delivery.queue.scheduling.delay import shared_due_ms, wall_times_ms
+from node.delivery.queue.scheduling.expiry import declared_expiries_ms
+from node.delivery.queue.scheduling.tenant_fairness import tenants_of
+from node.partition.commands import ADDRESSED
+from node.partition.offset_bits import bits_at, offsets_of, run_bits
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting
+from node.partition.queues.turn import RecordGroup, Sorting
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.store import row_features
+from node.store.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
+
+ROW_OFFSETS_MAX = 4_096  # from the first to the last record of a row
+_SORTINGS_MAX = 16  # in one turn
+_HEADERS_US = 3  # to search the headers of a record
+_FILTER_CHARACTERS_PER_US = 20
+_STALE_MAX = 1_000
+_HANDOVER_MS = 500  # for a record to reach the consumer that was ready for it
+_ATTRIBUTES = FEATURES["priority"] | FEATURES["ttl"]
+
+
+class SchedulingKey(NamedTuple):
+    """Holds the attributes that the records of a waiting row share."""
+
+    priority: int = 0
+    due_at_ms: int = 0
+    expires_at_ms: int = 0
+    tenant: int = 0
+
+
+_PLAIN = SchedulingKey()
+_DEFERRED = SchedulingKey(due_at_ms=-1)
+
+
+@dataclass(slots=True)
+class Classification:
+    """Collects records by scheduling key. Bit 0 stands for the offset `first`."""
+
+    first: int
+    count: int = 0
+    groups: dict[SchedulingKey, int] = field(default_factory=dict)
+    unwanted_bits: int = 0
+    deferred_until_ms: int = 0
+
+    def add(self, key: SchedulingKey, bits: int) -> None:
+        self.groups[key] = self.groups.get(key, 0) | bits
+
+
+def needs_classification(batch_features: int, settings: QueueSettings) -> bool:
+    """Returns whether a batch with these features must pass through waiting rows."""
+    return bool(
+        batch_features & (SCHEDULED | ADDRESSED)
+        or settings.subject_filter
+        or settings.filter
+        or settings.selector
+        or settings.tenant_header
+        or settings.ordered_by_key
+        or (settings.rules is not None and settings.rules.needs_rows)
+    )
+
+
+class Classifier:
+    """Builds the Sorting commands of one queue. Its reads raise CorruptRow or CorruptEntry."""
+
+    def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
+        self._queue = queue
+        self._reader = reader
+        self._settings = settings
+        self._defers = reader.store.machine.machine_version >= features.PROMOTION
+        self._selector: Selector | None = None
+        self._scanned_to = 0
+        # This is the offset, the filter and the progress of a record that is still undecided.
+        self._deciding: tuple[tuple[int, str], Steps[bool]] | None = None
+        self._promised = 0
+        self._scheduled_end = 0  # the end of the last batch seen with priorities, delays or TTLs
+        self._addressed_end = 0  # the end of the last redriven batch seen
+        # The newest row for each key and block of offsets, which further records may join.
+        self._open_rows: dict[tuple[SchedulingKey, int], int] = {}
+        if settings.subject_filter:
+            reader.subjects.add(settings.subject_filter)
+
+    def configure(self, settings: QueueSettings) -> None:
+        if settings.subject_filter != self._settings.subject_filter:
+            self.close()
+            if settings.subject_filter:
+                self._reader.subjects.add(settings.subject_filter)
+        self._settings = settings
+
+    def close(self) -> None:
+        if self._settings.subject_filter:
+            self._reader.subjects.remove(self._settings.subject_filter)
+
+    def track(self, row_id: int, row: Waiting) -> None:
+        """Notes a new row, which later records may join."""
+        history, waiting = row.history, self._queue.waiting
+        if history.delivery_count:
+            return
+        due_at_ms = _DEFERRED.due_at_ms if row.due_at_ms and self._defers else row.due_at_ms
+        key = SchedulingKey(history.priority, due_at_ms, history.expires_at_ms, history.tenant)
+        self._open_rows[key, row.base_offset // ROW_OFFSETS_MAX] = row_id
+        if len(self._open_rows) > 2 * len(waiting) + _STALE_MAX:
+            self._open_rows = {at: n for at, n in self._open_rows.items() if n in waiting}
+
+    def requeue_behind(self, row: Waiting) -> int:
+        """Returns the offset below which records go before a new row, or 0 if it keeps its place.
+
+        Without a retry delay, a record whose lease always expires would starve all newer ones.
+        """
+        settings = self._settings
+        is_immediate = settings.count_every_delivery and not settings.retry_delay_ms
+        if not (is_immediate and row.history.has_just_expired):
+            return 0
+        self.require(end := self._reader.store.machine.stable_offset)  # Rows precede plain records.
+        return end
+
+    def scan_ahead(self) -> bool:
+        """Searches the backlog for scheduled batches. Returns whether it reached the end."""
+        if needs_classification(0, self._settings):
+            return True
+        has_time = self._reader.budget.time_slice()
+        for stored in self._reader.scan(max(self._scanned_to, self._queue.cursor)):
+            self._scanned_to = stored.next_offset
+            if row_features(stored) & SCHEDULED:
+                self.require(stored.next_offset)
+            elif row_features(stored) & ADDRESSED:
+                self._addressed_end = stored.next_offset
+            if not has_time():
+                return False
+        return True
+
+    def require(self, end: int) -> None:
+        """Has all records below the offset classified, even plain ones."""
+        self._scheduled_end = max(self._scheduled_end, end)
+
+    def is_plain_ahead(self) -> bool:
+        """Returns whether every offset from the cursor on is known to hold a ready record."""
+        queue, end = self._queue, self._reader.store.machine.stable_offset
+        if queue.backlog_records(end) - queue.waiting_records < end - queue.cursor:
+            return False  # Some were cancelled or compacted.
+        if queue.cursor == end:
+            return True
+        is_scanned = self.scan_ahead()
+        return is_scanned and not (
+            self.is_needed_at(queue.cursor) or queue.cursor < self._addressed_end
+        )
+
+    def is_needed_at(self, offset: int) -> bool:
+        """Returns whether even a plain batch is classified there, to reach a scheduled one."""
+        return offset < self._scheduled_end or needs_classification(0, self._settings)
+
+    def is_needed_for(self, stored: RecordRow) -> bool:
+        if row_features(stored) & (SCHEDULED | ADDRESSED) or self.is_needed_at(stored.base_offset):
+            return True
+        if is_grouped := self._settings.message_groups and self._reader.has_keys(stored):
+            # Batches with and without keys may alternate, and each change would end a turn.
+            self.require(self._reader.store.machine.stable_offset)
+        return is_grouped
+
+    def classify(self, now_ms: int, promised: int = 0) -> list[Sorting]:
+        """Classifies the records at the queue's cursor for one time slice.
+
+        Consumers were ready for the first `promised` records, so those do not expire on the way.
+        """
+        self._promised = promised
+        position, has_time = self._queue.cursor, self._reader.budget.time_slice()
+        found, machine = [Classification(position)], self._reader.store.machine
+        for stored in self._reader.scan(position):
+            if not self.is_needed_for(stored):
+                break
+            position = max(position, stored.base_offset)  # the cursor skips holes too
+            while (position := machine.compacted.skip(position)) < stored.next_offset:
+                last, count = found[-1], min(stored.next_offset - position, ROW_OFFSETS_MAX)
+                gap = position - last.first - last.count
+                if (gap and not machine.compacted) or last.count + gap + count > ROW_OFFSETS_MAX:
+                    found.append(last := Classification(position))
+                else:  # one command may span the gaps of compaction, which can be very many
+                    last.unwanted_bits |= run_bits(last.count, gap)
+                    last.count += gap
+                wanted, count = self._filter(stored, position - stored.base_offset, count)
+                wanted &= ~machine.compacted.bits(position, count)
+                last.unwanted_bits |= (run_bits(0, count) ^ wanted) << last.count
+                if wanted:
+                    self._group(last, stored, wanted << last.count, now_ms)
+                last.count += count
+                position += count
+                if not has_time() or len(found) >= _SORTINGS_MAX:
+                    return [self._sorting(one, now_ms) for one in found if one.count]
+        return [self._sorting(one, now_ms) for one in found if one.count]
+
+    def promote(
+        self, row_id: int, bits: int, rest_due_ms: int, now_ms: int, leased_rows: Container[int]
+    ) -> Sorting:
+        """Classifies due records of a deferred row for one time slice.
+
+        They join none of `leased_rows`, since a range leased in this turn could include them.
+        """
+        row, has_time = self._queue.waiting[row_id], self._reader.budget.time_slice()
+        found = Classification(row.base_offset, bits.bit_length())
+        for stored, share in self._reader.split(row.base_offset, bits):
+            if row_features(stored) & _ATTRIBUTES or self._has_own_attributes:
+                self._group(found, stored, share, now_ms)
+            else:
+                self._add_plain(found, share)
+            bits ^= share
+            if not has_time():
+                break
+        sorting = self._sorting(found, now_ms, leased_rows)
+        sorting.source, sorting.source_due_at_ms = row_id, row.due_at_ms if bits else rest_due_ms
+        return sorting
+
+    def _filter(self, stored: RecordRow, first: int, count: int) -> tuple[int, int]:
+        """Returns the wanted bits from place `first` on, and how many records were examined."""
+        reader, settings, wanted = self._reader, self._settings, run_bits(0, count)
+        if row_features(stored) & ADDRESSED:  # a redriven batch bypasses its subscription's filters
+            is_own = reader.columns(stored).subscription_id == self._queue.subscription_id
+            return wanted if is_own else 0, count
+        if settings.subject_filter:
+            matches, end = reader.match(stored, settings.subject_filter, first, first + count)
+            count = end - first
+            wanted = matches >> first & run_bits(0, count)
+        if wanted and settings.filter:
+            wanted, count = self._apply_filter(stored, first, wanted, count)
+        if wanted and settings.selector:
+            records, has_time = reader.records(stored), reader.budget.time_slice()
+            if self._selector is None or self._selector.text != settings.selector:
+                self._selector = compile_selector(settings.selector)
+                reader.budget.spend(compiling_us(settings.selector))
+            for place in offsets_of(0, wanted):
+                if not self._selector.selects(values := selector_lookup(records[first + place])):
+                    wanted ^= 1 << place
+                reader.budget.spend(values.spent_us)
+                if not has_time():
+                    return wanted & run_bits(0, place + 1), place + 1
+        return wanted, count
+
+    def _apply_filter(
+        self, stored: RecordRow, first: int, wanted: int, count: int
+    ) -> tuple[int, int]:
+        """Narrows the result of `_filter`. A costly record may need several time slices."""
+        text, budget, records = (
+            self._settings.filter,
+            self._reader.budget,
+            self._reader.records(stored),
+        )
+        passes, has_time = record_filter(text), budget.time_slice()
+        cost_us = _HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
+        for place in offsets_of(0, wanted):
+            key = stored.base_offset + first + place, text
+            if self._deciding is None or self._deciding[0] != key:
+                self._deciding = key, passes.steps(records[first + place])
+            try:
+                while True:
+                    budget.spend(next(self._deciding[1]))
+                    if not has_time():
+                        return wanted & run_bits(0, place), place
+            except StopIteration as end:
+                wanted ^= (not end.value) << place
+            self._deciding = None
+            budget.spend(cost_us)
+            if not has_time():
+                return wanted & run_bits(0, place + 1), place + 1
+        return wanted, count
+
+    @property
+    def _has_own_attributes(self) -> bool:
+        """Whether the subscription gives attributes to records that have none."""
+        rules = self._settings.rules
+        return bool(self._settings.tenant_header or (rules and rules.message_ttl_ms is not None))
+
+    def _add_plain(self, found: Classification, bits: int) -> None:
+        found.add(_PLAIN, bits)
+        if self._settings.ordered_by_key:  # keeps pace with the key index
+            self._reader.budget.spend(RECORD_US * bits.bit_count())
+
+    def _group(self, found: Classification, stored: RecordRow, bits: int, now_ms: int) -> None:
+        """Adds records of one batch under their scheduling keys."""
+        if not row_features(stored) & SCHEDULED and not self._has_own_attributes:
+            self._promised -= bits.bit_count()
+            self._add_plain(found, bits)
+            return
+        shift = found.first - stored.base_offset
+        places, columns = offsets_of(shift, bits), self._reader.columns(stored)
+        self._reader.budget.spend(RECORD_US * len(places))
+        due = wall_times_ms(stored, columns.deliver_at_ms, columns.delay_ms, places)
+        if self._defers and (future := [due_ms for due_ms in due if due_ms > now_ms]):
+            found.deferred_until_ms = min(found.deferred_until_ms or future[0], *future)
+            places = [place for place, due_ms in zip(places, due, strict=True) if due_ms <= now_ms]
+            found.add(_DEFERRED, bits ^ bits_at([n - shift for n in places], bits.bit_length()))
+            due = [0] * len(places)
+        keys = zip(
+            self._priorities(columns, places),
+            [shared_due_ms(due_ms, now_ms) if due_ms > now_ms else 0 for due_ms in due],
+            self._expiries_ms(stored, columns, places, now_ms),
+            self._tenants(stored, places),
+            strict=True,
+        )
+        groups: dict[tuple[int, int, int, int], int] = {}
+        for place, key in zip(places, keys, strict=True):
+            groups[key] = groups.get(key, 0) | 1 << place - shift
+        self._reader.budget.spend(ROW_US * len(groups))
+        for key, group_bits in groups.items():
+            found.add(SchedulingKey(*key), group_bits)
+
+    def _priorities(self, columns: Columns, places: Sequence[int]) -> Sequence[int]:
+        priorities, rules = columns.priorities, self._settings.rules
+        if not priorities or self._settings.ordered_by_key:
+            return bytes(len(places))
+        if rules is None:
+            return [priorities[place] for place in places]
+        return [min(priorities[place], rules.priority_max) for place in places]
+
+    def _expiries_ms(
+        self, stored: RecordRow, columns: Columns, places: Sequence[int], now_ms: int
+    ) -> list[int]:
+        if (rules := self._settings.rules) is None:
+            return wall_times_ms(stored, columns.expires_at_ms, columns.ttl_ms, places)
+        times = declared_expiries_ms(stored, columns, places, rules.message_ttl_ms)
+        for n in range(min(self._promised, len(times))):
+            times[n] = times[n] and max(times[n], now_ms + _HANDOVER_MS)
+        self._promised -= len(times)
+        return times
+
+    def _tenants(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int]:
+        if not places or not self._settings.tenant_header:
+            return bytes(len(places))
+        self._reader.budget.spend(_HEADERS_US * len(places))
+        records = self._reader.records(stored)
+        return tenants_of((records[place] for place in places), self._settings.tenant_header)
+
+    def _sorting(self, found: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:
+        groups = [RecordGroup(found.unwanted_bits, is_unwanted=True)] if found.unwanted_bits else []
+        for key, bits in found.groups.items():
+            group = RecordGroup(bits, key.priority, key.due_at_ms, key.expires_at_ms)
+            group.tenant = key.tenant
+            if key == _DEFERRED:
+                group.due_at_ms, group.is_deferred = found.deferred_until_ms, True
+            # A row with a shared due time may have a timetable by now, which is not read again.
+            if not 0 < key.due_at_ms <= now_ms:
+                row_id = self._open_row(key, found)
+                group.joins = 0 if row_id in closed else row_id
+            groups.append(group)
+        return Sorting(found.first, found.count, tuple(groups))
+
+    def _open_row(self, key: SchedulingKey, found: Classification) -> int:
+        """Returns a row with this key whose span can include the records, or 0."""
+        block, lowest = found.first // ROW_OFFSETS_MAX, found.first + found.count - ROW_OFFSETS_MAX
+        for row_id in (self._open_rows.get((key, at), 0) for at in (block, block - 1)):
+            row = self._queue.waiting.get(row_id)
+            if row is not None and lowest <= row.base_offset <= found.first:
+                return row_id
+        return 0

@@ -1,0 +1,206 @@
+"""Holds back delayed records and retries until they are due.
+
+From machine version 5 on, neighbouring future records share one deferred row, whatever their due
+times, priorities, expiries and tenants. The row carries only their earliest due time. When that
+comes, the leader reads the individual times and promotes the due records to ordinary rows.
+
+Older machines cannot promote. There, records share a row only if they have the same attributes and
+similar due times, and they are leased directly from it.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from heapq import heapify, heappop, heappush
+
+from cluster import features
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import RECORD_US, ROW_US
+from node.delivery.queue.scheduling.policy import Invalidate
+from node.partition.offset_bits import bits_at, offsets_of
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting
+from node.store.storage.record_index import RecordRow
+
+TICK_MS = 250
+TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
+_PLACE_BITS = 17  # enough for the largest batch
+_STALE_MAX = 1_000
+
+
+def wall_times_ms(
+    stored: RecordRow, at_ms: Sequence[int], after_ms: Sequence[int], places: Sequence[int]
+) -> list[int]:
+    """Combines a column of absolute times and one of relative times; 0 means no time.
+
+    Times are rounded up to a tick, so that neighbours can share a row and none is early.
+    """
+    zeros = [0] * len(places)
+    if not at_ms and not after_ms:
+        return zeros
+    absolute = [at_ms[place] for place in places] if at_ms else zeros
+    relative = [after_ms[place] for place in places] if after_ms else zeros
+    appended_ms = stored.append_time_ms
+    return [
+        -(-(at or appended_ms + after) // TICK_MS) * TICK_MS if at or after else 0
+        for at, after in zip(absolute, relative, strict=True)
+    ]
+
+
+def shared_due_ms(due_ms: int, now_ms: int) -> int:
+    """Returns the due time of a record's row on a machine that cannot promote.
+
+    It is early by up to an eighth of the delay. An early time is marked by not being on a tick.
+    """
+    doublings = ((due_ms - now_ms) // 8 // TICK_MS).bit_length() - 1
+    shared_ms = TICK_MS << max(0, doublings)
+    return due_ms if shared_ms == TICK_MS else due_ms // shared_ms * shared_ms - 1
+
+
+@dataclass(slots=True)
+class _Timetable:
+    """Holds the due times of a row's records below bit `end`."""
+
+    end: int = 0
+    due_bits: int = 0
+    # The other records in ascending order, each as its tick followed by its place in the row.
+    entries: array[int] = field(default_factory=lambda: array("Q"))
+
+    @property
+    def next_ms(self) -> int:
+        return (self.entries[0] >> _PLACE_BITS) * TICK_MS if self.entries else 0
+
+    def advance(self, now_ms: int) -> None:
+        if count := bisect_left(self.entries, (now_ms // TICK_MS + 1) << _PLACE_BITS):
+            places = [entry % (1 << _PLACE_BITS) for entry in self.entries[:count]]
+            self.due_bits |= bits_at(places, self.end)
+            del self.entries[:count]
+
+
+class DelayPolicy:
+    """Tracks when the waiting rows of a queue are due. See EligibilityPolicy."""
+
+    def __init__(self, queue: Queue, reader: BatchReader, invalidate: Invalidate) -> None:
+        self._queue = queue
+        self._reader = reader
+        self._invalidate = invalidate
+        self._promotes = reader.store.machine.machine_version >= features.PROMOTION
+        self._now_ms = 0
+        self._timers: list[tuple[int, int]] = []  # heap of wall time and row
+        self._timer_of: dict[int, int] = {}  # each row's valid timer; 0 while it is overdue
+        self._overdue: list[tuple[int, int]] = []  # heap of offset and row with a timetable to read
+        self._timetables: dict[int, _Timetable] = {}
+        self.due_retries: dict[int, None] = {}  # rows that keep a due time although it has passed
+        self._newly_due = 0
+
+    @property
+    def next_at_ms(self) -> int | None:
+        return self._timers[0][0] if self._timers else None
+
+    @property
+    def overdue_from(self) -> int | None:
+        """The lowest offset at which a record may be due but not yet eligible."""
+        return self._overdue[0][0] if self._overdue else None
+
+    def track(self, row_id: int, row: Waiting | None) -> None:
+        if row is None:
+            self._timer_of.pop(row_id, None)
+            self._timetables.pop(row_id, None)
+            self.due_retries.pop(row_id, None)
+        elif row.due_at_ms > self._now_ms or (
+            self._has_timetable(row) and (self._promotes or row_id not in self._timetables)
+        ):
+            self._set_timer(row_id, row.due_at_ms)
+        elif row.due_at_ms and row.history.delivery_count and row_id not in self.due_retries:
+            self.due_retries[row_id] = None
+            self._newly_due += row.bits.bit_count()
+
+    def take_newly_due(self) -> int:
+        """Returns how many retries have become due since the last call."""
+        records, self._newly_due = self._newly_due, 0
+        return records
+
+    def eligible(self, row_id: int, row: Waiting) -> int:
+        if not self._has_timetable(row):
+            return row.bits if row.due_at_ms <= self._now_ms else 0
+        timetable = self._timetables.get(row_id)
+        return 0 if timetable is None or self._promotes else timetable.due_bits
+
+    def advance(self, now_ms: int) -> None:
+        """Fires timers for one time slice. If some are left, `next_at_ms` is in the past."""
+        self._now_ms = now_ms
+        has_time = self._reader.budget.time_slice()
+        while self._timers and self._timers[0][0] <= now_ms and has_time():
+            self._reader.budget.spend(ROW_US)
+            at_ms, row_id = heappop(self._timers)
+            if self._timer_of.get(row_id) != at_ms:
+                continue
+            row = self._queue.waiting.get(row_id)
+            if row is not None and self._has_timetable(row):
+                self._timer_of[row_id] = 0
+                heappush(self._overdue, (row.base_offset, row_id))
+            else:
+                del self._timer_of[row_id]
+                self._invalidate(row_id)  # This leads to another call of `track`.
+
+    def release(self, has_time: Callable[[], bool]) -> Iterator[tuple[int, int, int]]:
+        """Reads the timetables of overdue rows, and yields what has to be promoted.
+
+        Each item is a row, its due bits and the time at which the rest is due.
+        """
+        while self._overdue and has_time():
+            self._reader.budget.spend(ROW_US)
+            row_id = self._overdue[0][1]
+            if (row := self._queue.waiting.get(row_id)) is not None:
+                timetable = self._timetables.setdefault(row_id, _Timetable())
+                if not self._read(timetable, row, has_time):
+                    return
+                timetable.advance(self._now_ms)
+                if not self._promotes:
+                    self._invalidate(row_id)
+                elif bits := timetable.due_bits & row.bits:
+                    yield row_id, bits, timetable.next_ms
+                del self._timer_of[row_id]
+                if timetable.next_ms:
+                    self._set_timer(row_id, timetable.next_ms)
+                if self._promotes and len(self._timetables) > TIMETABLES_MAX:
+                    del self._timetables[row_id]
+            heappop(self._overdue)
+
+    def _has_timetable(self, row: Waiting) -> bool:
+        """Returns whether the row's records may be due later than the row."""
+        if not row.due_at_ms or row.history.delivery_count:
+            return False
+        return self._promotes or row.due_at_ms % TICK_MS != 0
+
+    def _set_timer(self, row_id: int, at_ms: int) -> None:
+        if at_ms < self._timer_of.get(row_id, at_ms + 1):
+            # A row that expires or is cancelled before it is due leaves its timer in the heap.
+            if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
+                self._timers = [(due_ms, row) for row, due_ms in self._timer_of.items() if due_ms]
+                heapify(self._timers)
+            self._timer_of[row_id] = at_ms
+            heappush(self._timers, (at_ms, row_id))
+
+    def _read(self, timetable: _Timetable, row: Waiting, has_time: Callable[[], bool]) -> bool:
+        """Adds the records that the timetable lacks. Returns whether it is complete."""
+        end, entries = timetable.end, list[int]()
+        for stored, bits in self._reader.split(row.base_offset, row.bits >> end << end):
+            shift = row.base_offset - stored.base_offset
+            places, columns = offsets_of(shift, bits), self._reader.columns(stored)
+            times = wall_times_ms(stored, columns.deliver_at_ms, columns.delay_ms, places)
+            entries += [
+                due_ms // TICK_MS << _PLACE_BITS | place - shift
+                for due_ms, place in zip(times, places, strict=True)
+            ]
+            end = bits.bit_length()
+            self._reader.budget.spend(RECORD_US * len(places))
+            if not has_time():
+                break
+        if entries:
+            timetable.end = end
+            timetable.entries = array("Q", sorted([*timetable.entries, *entries]))
+        return not row.bits >> end

@@ -1,0 +1,136 @@
+"""Withholds records whose time to live has passed, and chooses the rows to drop."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from heapq import heapify, heappop, heappush
+
+from node.base.records.delay_header import DELAYED_TTL_MS_MIN
+from node.delivery.queue.scheduling.budget import ROW_US, WorkBudget
+from node.delivery.queue.scheduling.delay import wall_times_ms
+from node.delivery.queue.scheduling.policy import Invalidate
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting
+from node.store.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
+
+_RETRY_MS = 1_000
+_STALE_MAX = 1_000
+_TICK_MS_MAX, _TICKS_PER_TTL = 256, 32
+
+
+def declared_expiries_ms(
+    stored: RecordRow, columns: Columns, places: Sequence[int], queue_ttl_ms: int | None
+) -> list[int]:
+    """Returns when records of a declared queue expire, by their own TTL or the queue's; 0 = never.
+
+    The queue's TTL begins when a record is due. Times are rounded up by at most a 32nd of the TTL,
+    so that neighbours can share a row.
+    """
+    appended_ms = stored.append_time_ms
+
+    def expiry_ms(at_ms: int, after_ms: int, due_ms: int) -> int:
+        own_ms, queue_ms = at_ms - appended_ms if at_ms else after_ms or None, queue_ttl_ms
+        if queue_ms is not None and due_ms > appended_ms:
+            queue_ms = due_ms - appended_ms + max(queue_ms, DELAYED_TTL_MS_MIN)
+        ttl_ms = min((ms for ms in (own_ms, queue_ms) if ms is not None), default=None)
+        if ttl_ms is None:
+            return 0
+        if ttl_ms < -_TICK_MS_MAX:  # `rows_to_drop` must see that the producer has set this time.
+            return max(1, at_ms - at_ms % _TICK_MS_MAX)
+        if ttl_ms <= 1:  # A record cannot say 0.
+            return appended_ms
+        tick_ms = min(_TICK_MS_MAX, 1 << max(0, (ttl_ms // _TICKS_PER_TTL).bit_length() - 1))
+        return -(-(appended_ms + ttl_ms) // tick_ms) * tick_ms
+
+    at, after = columns.expires_at_ms, columns.ttl_ms
+    due = wall_times_ms(stored, columns.deliver_at_ms, columns.delay_ms, places)
+    own = [
+        (at[place] if at else 0, after[place] if after else 0, due_ms)
+        for place, due_ms in zip(places, due, strict=True)
+    ]
+    expiries = {times: expiry_ms(*times) for times in dict.fromkeys(own)}
+    return [expiries[times] for times in own]
+
+
+class ExpiryPolicy:
+    """Tracks when the waiting rows of a queue expire. See EligibilityPolicy."""
+
+    def __init__(self, queue: Queue, budget: WorkBudget, invalidate: Invalidate) -> None:
+        self._queue = queue
+        self._budget = budget
+        self._invalidate = invalidate
+        self._now_ms = 0
+        self._timers: list[tuple[int, int]] = []  # heap of wall time and row
+        self._timer_of: dict[int, int] = {}
+        self.expired_rows: OrderedDict[int, None] = OrderedDict()  # until they have been dropped
+        # Each expired row is either due to be dropped, or spared in a heap of wall time and row.
+        self._to_drop: OrderedDict[int, None] = OrderedDict()
+        self._spared: list[tuple[int, int]] = []
+
+    @property
+    def next_at_ms(self) -> int | None:
+        while self._timers and self._timers[0][1] not in self._timer_of:
+            heappop(self._timers)
+        times = [at_ms for at_ms, _ in self._timers[:1]]
+        if self.expired_rows:  # a new setting or machine version may allow dropping them
+            times.append(self._now_ms + _RETRY_MS)
+        return min(times, default=None)
+
+    def track(self, row_id: int, row: Waiting | None) -> None:
+        if row is None:
+            self._timer_of.pop(row_id, None)
+            self.expired_rows.pop(row_id, None)
+            self._to_drop.pop(row_id, None)
+        elif row.history.expires_at_ms and row_id not in self._timer_of:
+            if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
+                self._timers = [timer for timer in self._timers if timer[1] in self._timer_of]
+                heapify(self._timers)
+            at_ms = self._timer_of[row_id] = row.history.expires_at_ms
+            heappush(self._timers, (at_ms, row_id))
+
+    def eligible(self, _row_id: int, row: Waiting, /) -> int:
+        return 0 if 0 < row.history.expires_at_ms <= self._now_ms else row.bits
+
+    def advance(self, now_ms: int) -> None:
+        """Fires timers for one time slice. If some are left, `next_at_ms` is in the past."""
+        self._now_ms = now_ms
+        has_time = self._budget.time_slice()
+        while self._timers and self._timers[0][0] <= now_ms and has_time():
+            self._budget.spend(ROW_US)
+            _, row_id = heappop(self._timers)
+            if row_id in self._timer_of:
+                self.expired_rows[row_id] = self._to_drop[row_id] = None
+                self._invalidate(row_id)
+
+    def rows_to_drop(self, records_max: int, *, confirmed_ms: int, newer_from: int) -> list[int]:
+        """Returns expired rows. Only the last one may exceed `records_max`.
+
+        A row that has not expired by `confirmed_ms` is spared, because the clocks may be ahead.
+        That does not apply from the offset `newer_from` on, which was appended after their jump,
+        unless the expiry is closer to the time before the jump and thus comes from the producer.
+        """
+        rows, spared, has_time = [], [], self._budget.time_slice()
+        while self._spared and self._spared[0][0] <= confirmed_ms and has_time():
+            self._budget.spend(ROW_US)
+            if (row_id := heappop(self._spared)[1]) in self.expired_rows:
+                self._to_drop[row_id] = None
+        has_time = self._budget.time_slice()
+        for row_id in self._to_drop:
+            if records_max <= 0 or not has_time():
+                break
+            self._budget.spend(ROW_US)
+            if (row := self._queue.waiting.get(row_id)) is None:
+                continue
+            at_ms = row.history.expires_at_ms
+            is_newer = row.base_offset >= newer_from and 2 * at_ms > confirmed_ms + self._now_ms
+            if at_ms > confirmed_ms and not is_newer:
+                heappush(self._spared, (at_ms, row_id))
+                spared.append(row_id)
+            else:
+                rows.append(row_id)
+                records_max -= row.bits.bit_count()
+        for row_id in spared:
+            del self._to_drop[row_id]
+        return rows

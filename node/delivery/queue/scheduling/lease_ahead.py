@@ -1,0 +1,130 @@
+"""Decides which records are leased before a consumer has room for them, and for how long.
+
+The rules are the same for all protocols. Such records wait at the leader if their session has one
+consumer, and on the serving node if its consumers share the session.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.records_pb2 import Record
+
+TICK_S = 0.05
+AHEAD_RECORDS_MAX = 1_024
+# Below this rate a Raft round per message costs little.
+_ACKS_PER_TICK_MIN = 4
+# Slow Raft rounds keep the rate low, so this many prompt reactions in a row also show speed.
+PROMPT_STREAK, PROMPT_S = 8, 0.02
+# With a shorter one, records would often expire while they are leased ahead.
+_TTL_MS_MIN = 1_000
+
+
+class LeaseAhead:
+    """Covers at most what the consumers of a session acknowledge within one tick.
+
+    Without it, a consumer with a window of 1 would wait a Raft round for each message. `records`
+    is a power of two, because each change of a shared window costs messages to the leaders.
+    """
+
+    def __init__(self, acks_per_tick_min: int = _ACKS_PER_TICK_MIN) -> None:
+        self.records = 0
+        self.acks = 0  # in this tick
+        self._acks_before = 0
+        self._acks_min = acks_per_tick_min
+
+    def tick(self, records_max: int) -> None:
+        # A single burst, such as the acknowledgement of a batch, does not count as a rate.
+        rate = min(self.acks, 2 * self._acks_before, records_max, AHEAD_RECORDS_MAX)
+        self.records = 1 << rate.bit_length() - 1 if rate >= self._acks_min else 0
+        self._acks_before, self.acks = self.acks, 0
+
+    def start(self) -> None:
+        """Assumes the lowest rate that leases ahead, until the next tick has measured it."""
+        self.records = self.acks = self._acks_before = self._acks_min
+
+    def stop(self) -> None:
+        """Leases nothing ahead until the rate has been measured again."""
+        self.records = self.acks = self._acks_before = 0
+
+
+class WaitingTime:
+    """Notices when leased records wait too long. `taken` counts those that have stopped waiting."""
+
+    def __init__(self) -> None:
+        self.taken = self._taken_at_tick = 0
+        self._arrived_at_ticks = 0, 0
+
+    def tick(self, waiting: int) -> bool:
+        """Returns whether records have waited for two ticks, or for one in which none was taken."""
+        earlier, last = self._arrived_at_ticks
+        is_stale = self.taken < earlier or self._taken_at_tick == self.taken < last
+        self._arrived_at_ticks = last, self.taken + waiting
+        self._taken_at_tick = self.taken
+        return is_stale
+
+
+class TickTimer:
+    """Calls `tick` once, one tick after `start`."""
+
+    def __init__(self, tick: Callable[[], None]) -> None:
+        self._tick = tick
+        self._handle: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        if self._handle is None:
+            loop = asyncio.get_running_loop()
+            self._handle = loop.call_later(TICK_S, self._fired, loop.time() + 1.5 * TICK_S)
+
+    def cancel(self) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
+
+    def _fired(self, late_at: float | None) -> None:
+        loop = asyncio.get_running_loop()
+        if late_at is not None and loop.time() > late_at:
+            # This node has stalled, and has yet to read what its consumers sent meanwhile.
+            self._handle = loop.call_later(TICK_S / 2, self._fired, None)
+        else:
+            self._handle = None
+            self._tick()
+
+
+def may_lease_ahead(settings: QueueSettings) -> bool:
+    """Returns False if a setting depends on which records are leased, or when.
+
+    A failure can cost a record that is leased ahead one attempt, which must not be its last.
+    """
+    if settings.failed_attempts_max == 1 or settings.single_active_consumer:
+        return False
+    if settings.ordered_by_key or settings.tenant_header:
+        return False
+    if (rules := settings.rules) is None:
+        return True
+    is_short_lived = rules.message_ttl_ms is not None and rules.message_ttl_ms < _TTL_MS_MIN
+    return not (rules.priority_max or rules.has_length_limit or is_short_lived)
+
+
+def waits_until_ms(
+    delivery: wire.Delivery, records: Sequence[Record], settings: QueueSettings
+) -> float:
+    """Returns the wall time until which leased records may wait on a node. It is never too late.
+
+    With an attempt limit, only a first delivery may wait, so a record loses at most one attempt.
+    """
+    if settings.failed_attempts_max and any(one.delivery_count > 1 for one in delivery.ranges):
+        return 0
+    appended_ms, rules = delivery.append_time_ms, settings.rules
+    times = [
+        appended_ms + one.ttl_ms if one.ttl_ms else one.expires_at_ms
+        for one in records
+        if one.ttl_ms or one.expires_at_ms
+    ]
+    if rules is not None and rules.message_ttl_ms is not None:
+        times.append(appended_ms + rules.message_ttl_ms)
+    return min(times, default=math.inf)

@@ -1,0 +1,165 @@
+"""Sizes the leases of one Raft entry and charges them to consumers."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.batch_sizes import LOOKED_BYTES_MAX, BatchSizes
+from node.delivery.queue.scheduling.consumers import ConsumerSelector
+from node.delivery.queue.scheduling.lease_ahead import AHEAD_RECORDS_MAX
+from node.delivery.queue.scheduling.messages import fits_whole
+from node.delivery.queue.scheduling.reserve import Reserve
+from node.partition.offset_bits import first_bit, lowest, run_bits, runs
+from node.partition.queues.rows import Waiting, within
+from node.partition.queues.turn import Eviction, Selection
+from node.store.storage.record_index import RecordRow
+
+LEASES_MAX = 256  # for one queue in one entry
+
+
+class LeaseBuilder:
+    """Collects the `granted` and `selected` columns of a QueueTurn for the entry at `index`.
+
+    A lease goes to the selector's current consumer and lies within one stored batch. It has at most
+    that consumer's share, by weight, of the `available` records. `capacity` is how many more the
+    queue may lease.
+    """
+
+    def __init__(
+        self,
+        consumers: ConsumerSelector,
+        sizes: BatchSizes,
+        *,
+        index: int,
+        lease_ms: int,
+        capacity: int,
+        available: int,
+    ) -> None:
+        self.consumers = consumers
+        self.capacity = capacity
+        self.count = 0
+        self.granted: list[int] = []
+        self.selected: list[Selection] = []
+        self.taken: list[Eviction] = []  # all that was leased from waiting rows
+        self._sizes = sizes
+        self._index = index
+        self._lease_ms = lease_ms
+        self._share = max(1, -(-available // max(1, consumers.weight)))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further leases have to wait for the next entry."""
+        return self.count >= LEASES_MAX or self._sizes.read_bytes > LOOKED_BYTES_MAX
+
+    @property
+    def is_open(self) -> bool:
+        return self.capacity > 0 and bool(self.consumers) and not self.is_full
+
+    def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
+        """Returns how many records of such a batch the consumer may receive."""
+        by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
+        return min(consumer.records_left, self.capacity, self._share * consumer.weight, by_bytes)
+
+    def lease_range(self, first: int, count: int, size_bytes: int) -> None:
+        """Leases records at the cursor that are known to fit."""
+        self.granted += (*self._charge(self.consumers.current, count, size_bytes), 0, first, count)
+
+    def lease_new(self, stored: RecordRow, first: int, removed: int) -> int:
+        """Leases records at the cursor, around the `removed` ones. Returns how many offsets that
+        covers, or 0 if the first record is too large."""
+        offered = run_bits(0, stored.next_offset - first) ^ removed
+        bits, size_bytes = self._fit(self.consumers.current, stored, first, offered)
+        if bits:
+            charged = self._charge(self.consumers.current, bits.bit_count(), size_bytes)
+            self.granted += (*charged, 0, first, bits.bit_length())
+        return bits.bit_length()
+
+    def lease_waiting(self, stored: RecordRow, row_id: int, row: Waiting, offered: int) -> int:
+        """Leases the lowest offered bits of a row to the next consumer that can receive them.
+
+        Returns the leased bits, or 0 if the first record is too large for all consumers.
+        """
+        for _ in range(len(self.consumers)):
+            if bits := self.lease_to(self.consumers.current, stored, row_id, row, offered):
+                return bits
+            self.consumers.current.skip(row.base_offset + first_bit(offered))
+            self.consumers.skip()
+        self.count += 1
+        return 0
+
+    def lease_to(
+        self, consumer: AttachedConsumer, stored: RecordRow, row_id: int, row: Waiting, offered: int
+    ) -> int:
+        """Leases as many of the lowest offered bits as the consumer can take, and returns them."""
+        first = row.base_offset + first_bit(offered)
+        offered &= run_bits(0, stored.next_offset - row.base_offset)
+        bits, size_bytes = self._fit(consumer, stored, row.base_offset, offered)
+        if not bits:
+            return 0
+        session, lease_ms = self._charge(consumer, bits.bit_count(), size_bytes)
+        self.taken.append(Eviction(row_id, bits))
+        count = row.base_offset + bits.bit_length() - first
+        # Ranges are cheaper, but are applied before selections and must not overtake them.
+        if not self.selected and within(row, first, count) == bits:
+            self.granted += (session, lease_ms, row_id, first, count)
+        else:
+            self.selected.append(Selection(session, lease_ms, row_id, bits))
+        return bits
+
+    def lease_reserves(
+        self,
+        reserves: deque[tuple[Reserve, AttachedConsumer]],
+        stored: RecordRow,
+        source: int,
+        base_offset: int,
+        offered: int,
+    ) -> int:
+        """Leases the lowest offered bits to the reserves in turn, one record each, and returns
+        them. `source` is their waiting row, or 0. Reserves that can take no more are removed."""
+        sizes: dict[Reserve, int] = {}
+        rest = offered
+        # The last of the queue's capacity is left to consumers that have credit.
+        while rest and reserves and self.capacity > AHEAD_RECORDS_MAX and self.count < LEASES_MAX:
+            reserve, consumer = reserves[0]
+            if reserve not in sizes:
+                batch_bytes = self._sizes.whole(stored, consumer.limits)
+                if not fits_whole(batch_bytes, stored.record_count, consumer.limits):
+                    reserves.popleft()
+                    continue
+                sizes[reserve] = batch_bytes // stored.record_count
+            offset = base_offset + first_bit(rest)
+            rest &= rest - 1
+            reserve.proposed[offset] = sizes[reserve]
+            self.granted += (reserve.session, 0, source, offset, 1)
+            self.capacity -= 1
+            self.count += 1
+            if reserve.missing > 0:
+                reserves.rotate(-1)
+            else:
+                reserves.popleft()
+        return offered ^ rest
+
+    def _fit(
+        self, consumer: AttachedConsumer, stored: RecordRow, base_offset: int, bits: int
+    ) -> tuple[int, int]:
+        """Returns the lowest bits that the consumer can receive, and their size."""
+        limits = consumer.limits
+        batch_bytes = self._sizes.whole(stored, limits)
+        count = self.records_max(consumer, batch_bytes, stored.record_count)
+        if fits_whole(batch_bytes, stored.record_count, limits):
+            bits = lowest(bits, count)
+        else:
+            first, last = next(runs(base_offset, bits))
+            count = self._sizes.fitting(stored, first, min(count, last - first + 1), limits)
+            bits = run_bits(first - base_offset, count)
+        return bits, bits.bit_count() * batch_bytes // stored.record_count
+
+    def _charge(self, consumer: AttachedConsumer, records: int, size_bytes: int) -> tuple[int, int]:
+        """Returns the session number and the lease time of the consumer that was charged."""
+        shares = -(-records // self._share)
+        self.consumers.charge(consumer, self._index, records, size_bytes, shares)
+        self.capacity -= records
+        self.count += 1
+        session = consumer.session
+        return consumer.number, session.lease_ms if session.HasField("lease_ms") else self._lease_ms

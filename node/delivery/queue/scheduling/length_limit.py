@@ -1,0 +1,275 @@
+"""Keeps a declared queue within its maximum length, by evicting or by refusing records."""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+from zlib import crc32
+
+from node.base.filters.records import predicate_steps
+from node.base.filters.subjects import matches_subject
+from node.base.records.ingest import FEATURES
+from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import ROW_US
+from node.delivery.queue.scheduling.consumers import ConsumerSelector
+from node.delivery.queue.scheduling.ready_bytes import ReadyBytes, UnstableBytes
+from node.delivery.queue.scheduling.ready_rows import ReadyRows
+from node.log.produce.overflow import Overflow, records_in
+from node.partition.commands import Append, Appended, SequenceRules
+from node.partition.offset_bits import lowest
+from node.partition.queues.queue import Queue
+from node.partition.queues.turn import Eviction
+from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
+from node.store.replica.store import PartitionStore
+
+_SEARCHES_MAX = 4  # Producers, transactions and dead letters offer their appends separately.
+_CONDITIONAL = FEATURES["delay"] | FEATURES["ttl"]
+
+
+class _Admitted(NamedTuple):
+    entry: int
+    identity: object  # the same for a repeat of the append
+    records: int
+    body_bytes: int
+    is_exact: bool  # all of these records will be ready
+    dedup_ids: frozenset[bytes]  # of an append that has several
+
+
+class _Search(NamedTuple):
+    """Collects the records of a batch that will be ready."""
+
+    settings: QueueSettings
+    steps: Iterator[int]
+    places: list[int]
+
+
+class LengthLimit:
+    """Counts the ready records: those that are due, and neither leased, settled nor expired.
+
+    Whether a record is ready is certain only after its classification. No record is evicted or
+    refused on account of unclassified ones, unless they are known to be plain or the queue has no
+    rows left to classify them. Records that wait for a transaction count against an append, because
+    a commit cannot be refused. Reads raise as BatchReader's.
+    """
+
+    def __init__(self, queue: Queue, reader: BatchReader) -> None:
+        self._queue = queue
+        self._reader = reader
+        self._bytes = ReadyBytes(queue, reader)
+        self._unstable = UnstableBytes(reader)
+        self._admitted: deque[_Admitted] = deque()  # appends that are not applied yet
+        self._searches: dict[tuple[int, int], _Search] = {}  # by a batch's size and checksum
+
+    def sync_from_state(self, backlog: BacklogIndex, rules: QueueRules) -> bool:
+        """Returns whether `evict` and `admit` may be called."""
+        return rules.length_bytes_max is None or self._bytes.sync_from_state(backlog)
+
+    def ready_records(self, backlog: BacklogIndex) -> int:
+        """Returns the queue's length, in which unclassified records count as ready."""
+        unleased = self._queue.backlog_records(self._reader.store.machine.stable_offset)
+        return unleased - self._queue.waiting_records + backlog.due_records
+
+    def evict(
+        self,
+        backlog: BacklogIndex,
+        rules: QueueRules,
+        leaving: Sequence[Eviction],
+        records_max: int,
+        *,
+        can_classify: bool,
+    ) -> list[Eviction]:
+        """Takes the excess from the head of the queue. The turn already removes `leaving`."""
+        records = size = 0
+        leaving = [gone for gone in leaving if backlog.is_due(self._queue.waiting[gone.source])]
+        if rules.length_max is not None:
+            records = backlog.due_records if can_classify else self.ready_records(backlog)
+            records -= rules.length_max + sum(gone.bits.bit_count() for gone in leaving)
+        if rules.length_bytes_max is not None:
+            size = self._bytes.in_rows if can_classify else self._bytes.total
+            size -= rules.length_bytes_max
+            size -= sum(sum(self._bytes.sizes(gone.source, gone.bits)) for gone in leaving)
+        if records <= 0 and size <= 0:
+            return []
+        evictions: list[Eviction] = []
+        ready, has_time = self._in_order(backlog, leaving), self._reader.budget.time_slice()
+        while ready and (records > 0 or size > 0) and records_max > 0 and has_time():
+            self._reader.budget.spend(ROW_US)
+            row_id, bits, _ = ready.next()
+            count = min(records, bits.bit_count())
+            if size > 0:
+                for count, body_bytes in enumerate(self._bytes.sizes(row_id, bits), start=1):
+                    size -= body_bytes
+                    if size <= 0 and count >= records:
+                        break
+            bits = lowest(bits, count)
+            ready.take(row_id, bits)
+            backlog.withhold(row_id, bits)
+            evictions.append(Eviction(row_id, bits))
+            records, records_max = records - count, records_max - count
+        return evictions
+
+    def _in_order(self, backlog: BacklogIndex, leaving: Sequence[Eviction]) -> ReadyRows:
+        """Returns the ready records, including those that only some consumers may receive."""
+        if not (
+            backlog.suspects or backlog.oversized or (backlog.groups and backlog.groups.parked)
+        ):
+            return backlog.ready
+        ready = ReadyRows(is_strict=True)
+        self._reader.budget.spend(ROW_US * len(self._queue.waiting))
+        for row_id, row in self._queue.waiting.items():
+            if backlog.is_due(row):
+                ready.put(row_id, row, row.bits)
+        for gone in leaving:
+            ready.withhold(gone.source, gone.bits)
+        return ready
+
+    def admit(
+        self,
+        append: Append,
+        backlog: BacklogIndex,
+        settings: QueueSettings,
+        consumers: ConsumerSelector,
+        *,
+        index: int,
+        can_classify: bool,
+    ) -> Overflow | bool:
+        """Decides on an Append to be proposed at `index`. False means that it must wait."""
+        admitted, store, rules = self._admitted, self._reader.store, settings.rules
+        assert rules is not None
+        while admitted and admitted[0].entry <= store.machine.applied_index:
+            admitted.popleft()
+        while admitted and admitted[-1].entry >= index:
+            admitted.pop()
+        identity = append.dedup_id or append.producer
+        if identity and (
+            _is_stored(store, append)
+            or any(identity == a.identity or append.dedup_id in a.dedup_ids for a in admitted)
+        ):
+            return True
+        sizes = [0] * append.record_count
+        if rules.length_bytes_max is not None:
+            if not self._unstable.sync_from_state():
+                return False
+            sizes = [len(record.value) for record in records_in(append)]
+        if append.dedup_ids:
+            sizes = [sizes[place] for place in self._new_places(append)]
+        waiting = self.ready_records(backlog) + sum(one.records for one in admitted)
+        if (machine := store.machine).stable_offset < machine.next_offset:
+            waiting += machine.count_records(machine.stable_offset, machine.next_offset)
+        # Records for which a consumer has credit never become ready.
+        waiting -= consumers.proposed_records + consumers.credit
+        is_filtered = settings.subject_filter or settings.filter or settings.selector
+        is_plain = not (append.features & _CONDITIONAL or is_filtered)
+        overflow = self._overflow(sizes, rules, waiting)
+        if overflow is not None and append.dedup_ids:
+            return Overflow(1, 0)  # Nothing is refused yet: the sender offers each run by itself.
+        if overflow is not None and not is_plain:
+            if (places := self._ready_places(append, settings)) is None:
+                return False
+            sizes = [sizes[place] for place in places]
+            overflow = _among(self._overflow(sizes, rules, waiting), places)
+        if overflow is not None:
+            is_exact = self._is_exact(backlog, append.stamp.wall_time_ms, can_classify=can_classify)
+            return overflow if is_exact else False
+        is_exact = is_plain and rules.message_ttl_ms is None
+        ids = frozenset(filter(None, append.dedup_ids))
+        admitted.append(_Admitted(index, identity, len(sizes), sum(sizes), is_exact, ids))
+        return True
+
+    def _new_places(self, append: Append) -> Iterator[int]:
+        """Yields the records of an append with `dedup_ids` that are not repeats."""
+        machine = self._reader.store.machine
+        seen = {dedup_id for one in self._admitted for dedup_id in one.dedup_ids}
+        for place, dedup_id in enumerate(append.dedup_ids):
+            if not dedup_id:
+                yield place
+            elif dedup_id not in seen:
+                seen.add(dedup_id)
+                if not machine.dedup.find(dedup_id, machine.settings, machine.log_time_ms):
+                    yield place
+
+    def _is_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
+        """Returns whether all counted records are ready. If not, the next turns find out."""
+        if can_classify and not backlog.classifier.is_plain_ahead():
+            backlog.classifier.require(self._reader.store.machine.stable_offset)
+            return False
+        return backlog.is_current(now_ms) and all(one.is_exact for one in self._admitted)
+
+    def _ready_places(self, append: Append, settings: QueueSettings) -> list[int] | None:
+        """Returns the places of the records that will be ready when they are stored, or None if
+        the time slice has ended first. The next call for the same batch continues."""
+        key, budget = (len(append.batch), crc32(append.batch)), self._reader.budget
+        if (search := self._searches.pop(key, None)) is None or search.settings != settings:
+            places = list[int]()
+            search = _Search(settings, _find_ready(append, settings, places), places)
+        if len(self._searches) >= _SEARCHES_MAX:
+            del self._searches[next(iter(self._searches))]
+        self._searches[key], has_time = search, budget.time_slice()
+        for cost_us in search.steps:
+            budget.spend(cost_us)
+            if not has_time():
+                return None
+        del self._searches[key]
+        return search.places
+
+    def _overflow(self, sizes: Sequence[int], rules: QueueRules, waiting: int) -> Overflow | None:
+        room = sys.maxsize if rules.length_max is None else rules.length_max - waiting
+        fitting, refused = max(0, min(room, len(sizes))), len(sizes)
+        if rules.length_bytes_max is not None and fitting:
+            room_bytes = rules.length_bytes_max
+            if waiting > 0:
+                room_bytes -= self._bytes.total + sum(one.body_bytes for one in self._admitted)
+                room_bytes -= self._unstable.total
+            for place in range(max(0, -waiting), fitting):
+                if sizes[place] > room_bytes:
+                    fitting = place
+                    break
+                room_bytes -= sizes[place]
+            if not fitting:  # A smaller record behind them may still fit.
+                refused = next((n for n, size in enumerate(sizes) if size <= room_bytes), refused)
+        if fitting == len(sizes):
+            return None
+        return Overflow(fitting, 0 if fitting else refused)
+
+
+def _find_ready(append: Append, settings: QueueSettings, places: list[int]) -> Iterator[int]:
+    now_ms, pattern = append.stamp.wall_time_ms, settings.subject_filter
+    for place, record in enumerate(records_in(append)):
+        if (
+            (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
+            and not 0 < record.expires_at_ms <= now_ms
+            and (not pattern or matches_subject(pattern, record.subject))
+            and (yield from predicate_steps(settings.filter, settings.selector, record))
+        ):
+            places.append(place)
+        yield ROW_US
+
+
+def _among(overflow: Overflow | None, places: Sequence[int]) -> Overflow | None:
+    """Applies the overflow of the records at these places to their batch, whose others all fit."""
+    if overflow is None:
+        return None
+    if fitting := places[overflow.fitting]:
+        return Overflow(fitting, 0)
+    return Overflow(0, sum(place == n for n, place in enumerate(places[: overflow.refused])))
+
+
+def _is_stored(store: PartitionStore, append: Append) -> bool:
+    """Returns whether the machine will answer the append as a repeat."""
+    machine = store.machine
+    if append.dedup_id and machine.dedup.find(
+        append.dedup_id, machine.settings, machine.log_time_ms
+    ):
+        return True
+    if append.producer is None:
+        return False
+    if (ref := append.transaction) is not None:
+        if machine.transactions.check(ref) is not None:
+            return True  # It is late, and takes no room either.
+        if append.producer.rules is SequenceRules.BATCH_NUMBERS:
+            return bool(machine.transactions.repeated_batch(ref, append.producer.base_sequence))
+    answer = machine.producers.check(append.producer, append.record_count)
+    return isinstance(answer, Appended) or (answer is not None and answer.already_stored)

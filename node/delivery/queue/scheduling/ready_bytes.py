@@ -1,0 +1,147 @@
+"""Measures the bodies of the records that count toward a queue's length."""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from collections.abc import Iterator
+from itertools import accumulate
+
+from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import RECORD_US
+from node.partition.offset_bits import run_bits, runs
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting
+
+
+class ReadyBytes:
+    """Derives `total` from the queue's rows and cursor, with up to 8 bytes for each record.
+
+    `in_rows` covers the rows that are due, and `total` adds all records from the cursor on.
+    A new leader has to read both, which the queue's limit bounds.
+    """
+
+    def __init__(self, queue: Queue, reader: BatchReader) -> None:
+        self._queue = queue
+        self._reader = reader
+        self._seeks = queue.seeks
+        self._synced_at = 0, 0  # the applied index and the wall time
+        self._rows: dict[int, tuple[Waiting, array[int]]] = {}  # with their records' sizes
+        self.in_rows = 0
+        # The batches from the cursor on: base offset, and the running sums of their sizes.
+        self._ahead: deque[tuple[int, array[int]]] = deque()
+        self._ahead_bytes = self._scanned_to = 0
+
+    @property
+    def total(self) -> int:
+        """Is exact after `sync_from_state` has returned True."""
+        if not self._ahead:
+            return self.in_rows
+        base, sums = self._ahead[0]
+        return self.in_rows + self._ahead_bytes - sums[max(0, self._queue.cursor - base)]
+
+    def sizes(self, row_id: int, bits: int) -> Iterator[int]:
+        """Yields the sizes of these records of a row, in order."""
+        row, sizes = self._rows[row_id]
+        for first, last in runs(0, bits):
+            at = _rank(row.bits, first)
+            yield from sizes[at : at + last - first + 1]
+
+    def sync_from_state(self, backlog: BacklogIndex) -> bool:
+        """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
+        moment = self._reader.store.machine.applied_index, backlog.now_ms
+        if self._synced_at != moment and self._sync_ahead() and self._sync_rows(backlog):
+            self._synced_at = moment
+        return self._synced_at == moment
+
+    def _sync_ahead(self) -> bool:
+        queue, reader, ahead = self._queue, self._reader, self._ahead
+        if self._seeks != queue.seeks:
+            self._seeks, self._ahead_bytes, self._scanned_to = queue.seeks, 0, 0
+            ahead.clear()
+        while ahead and ahead[0][0] + len(ahead[0][1]) - 1 <= queue.cursor:
+            self._ahead_bytes -= ahead.popleft()[1][-1]
+        has_time = reader.budget.time_slice()
+        for stored in reader.scan(max(self._scanned_to, queue.cursor)):
+            if not has_time():
+                return False
+            sizes = (len(record.value) for record in reader.records(stored))
+            sums = array("Q", accumulate(sizes, initial=0))
+            reader.budget.spend(RECORD_US * stored.record_count)
+            ahead.append((stored.base_offset, sums))
+            self._ahead_bytes += sums[-1]
+            self._scanned_to = stored.next_offset
+        return True
+
+    def _sync_rows(self, backlog: BacklogIndex) -> bool:
+        waiting: dict[int, Waiting] = self._queue.waiting
+        has_time = self._reader.budget.time_slice()
+        if self._queue.delayed_records or backlog.expiry.expired_rows:
+            waiting = {row_id: row for row_id, row in waiting.items() if backlog.is_due(row)}
+        for row_id in [row_id for row_id in self._rows if row_id not in waiting]:
+            self.in_rows -= sum(self._rows.pop(row_id)[1])
+        for row_id, row in waiting.items():
+            known = self._rows.get(row_id)
+            if known is None or known[0] is not row:  # Rows are never changed in place.
+                if not has_time():
+                    return False
+                self._measure(row_id, row)
+        return True
+
+    def _measure(self, row_id: int, row: Waiting) -> None:
+        known = self._rows.get(row_id)
+        before, sizes = (known[0].bits, known[1][:]) if known else (0, array("I"))
+        change = 0
+        for first, last in reversed(list(runs(0, before & ~row.bits))):
+            at = _rank(before, first)
+            change -= sum(sizes[at : at + last - first + 1])
+            del sizes[at : at + last - first + 1]
+        for stored, share in self._reader.split(row.base_offset, row.bits & ~before):
+            records, shift = self._reader.records(stored), row.base_offset - stored.base_offset
+            for first, last in runs(0, share):
+                added = array("I", (len(records[n + shift].value) for n in range(first, last + 1)))
+                at = _rank(row.bits, first)
+                sizes[at:at] = added
+                change += sum(added)
+        self._reader.budget.spend(RECORD_US * (before ^ row.bits).bit_count())
+        self._rows[row_id] = row, sizes
+        self.in_rows += change
+
+
+class UnstableBytes:
+    """Derives `total`, the size of the bodies from the partition's stable offset on."""
+
+    def __init__(self, reader: BatchReader) -> None:
+        self._reader = reader
+        self._batches: deque[tuple[int, int]] = deque()  # next offset and size
+        self._removals = 0
+        self.total = 0
+
+    def sync_from_state(self) -> bool:
+        """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
+        reader, batches = self._reader, self._batches
+        machine = reader.store.machine
+        if self._removals != machine.transactions.removals:
+            self._removals, self.total = machine.transactions.removals, 0
+            batches.clear()
+        while batches and batches[0][0] <= machine.stable_offset:
+            self.total -= batches.popleft()[1]
+        offset = batches[-1][0] if batches else machine.stable_offset
+        if offset >= machine.next_offset:
+            return True
+        has_time = reader.budget.time_slice()
+        for stored in reader.store.live_rows(offset):
+            if stored.base_offset >= machine.next_offset:
+                break
+            size = sum(len(record.value) for record in reader.records(stored))
+            reader.budget.spend(RECORD_US * stored.record_count)
+            batches.append((stored.next_offset, size))
+            self.total += size
+            if not has_time():
+                return False
+        return True
+
+
+def _rank(bits: int, place: int) -> int:
+    return (bits & run_bits(0, place)).bit_count()

@@ -1,0 +1,111 @@
+"""Holds the records that a leader has leased to a session ahead of its consumer's credit."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+
+from node.delivery.queue.scheduling.lease_ahead import LeaseAhead, WaitingTime
+from node.partition.queues.rows import Lease, within
+
+RESERVE_RECORDS_MAX = 64
+# Many workers with small windows share each Raft round, so each of them starts at a low rate.
+_ACKS_PER_TICK_MIN = 2
+ACK_LINGER_S = 0.02
+_UNANSWERED_MAX = 24  # The Python client stops at 32.
+_RETRY_S_MIN, _RETRY_S_MAX = 0.2, 10.0
+_OVERLAP_S = 0.2
+
+
+class AckPipeline:
+    """Learns how many unanswered acknowledgements a consumer sends before it waits for an answer.
+
+    That is one if the program awaits each result, and otherwise depends on the client library. The
+    guess is tried again ever less often, because a wrong one delays the consumer once. A pause is
+    not taken for waiting if the consumer has just shown that it allows more.
+    """
+
+    def __init__(self) -> None:
+        self._depth = _UNANSWERED_MAX
+        self._acked_at = self._retry_at = 0.0
+        self._retry_s = _RETRY_S_MIN
+        self._peak, self._peak_until = 0, 0.0  # the most that were recently unanswered
+
+    def has_room(self, unanswered: int, now: float) -> bool:
+        """Notes an acknowledgement, and returns whether another is likely to follow unanswered."""
+        self._acked_at = now
+        if unanswered >= self._peak or now >= self._peak_until:
+            self._peak, self._peak_until = unanswered, now + _OVERLAP_S
+        self._depth = _UNANSWERED_MAX if now >= self._retry_at else max(self._depth, unanswered)
+        return unanswered < min(self._depth, _UNANSWERED_MAX)
+
+    def lingered(self, unanswered: int, now: float) -> None:
+        """Notes that these acknowledgements have waited for as long as they may."""
+        if self._acked_at > now - ACK_LINGER_S / 2 or unanswered < self._peak:
+            self._retry_s = _RETRY_S_MIN
+        else:
+            self._depth, self._retry_at = unanswered, now + self._retry_s
+            self._retry_s = min(2 * self._retry_s, _RETRY_S_MAX)
+
+
+class Reserve:
+    """Lists committed leases that have not been sent, and that credit has yet to pay for.
+
+    Each lease has one record, so the consumer sees only whole leases, which it can settle and
+    resume as usual. They are the session's newest: while the reserve `is_in_use`, the session is
+    granted no other lease, because a consumer must receive leases in the order of their ids.
+    """
+
+    def __init__(self, session: int) -> None:
+        self.session = session
+        self.ahead = LeaseAhead(_ACKS_PER_TICK_MIN)
+        self.waiting_time = WaitingTime()
+        self.leases: deque[tuple[int, int]] = deque()  # id, estimated bytes
+        self.proposed: dict[int, int] = {}  # estimated bytes by offset, in the turn in flight
+        # Bits by lease: acknowledged records that were replaced before the entry was applied.
+        self.replaced: dict[int, int] = {}
+        self.is_returning = False
+        self.inherited_ticks = 0  # for which leases of an earlier leader may still wait for credit
+        self.pipeline = AckPipeline()
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self.leases or self.proposed or self.is_returning)
+
+    @property
+    def missing(self) -> int:
+        return self.ahead.records - len(self.leases) - len(self.proposed)
+
+    def replace(self, leases: Mapping[int, Lease], settled: Sequence[int]) -> int:
+        """Notes a `settled` column, and returns how many records it frees for the first time."""
+        return count_acknowledged(leases, self.session, settled, self.replaced)
+
+    def uncounted(self, leases: Mapping[int, Lease]) -> int:
+        """Returns how many of the session's leased records do not count against its window."""
+        self.replaced = {
+            lease_id: held
+            for lease_id, bits in self.replaced.items()
+            if lease_id in leases and (held := bits & leases[lease_id].bits)
+        }
+        reserved = [lease_id for lease_id, _ in self.leases if lease_id in leases]
+        return len(reserved) + sum(map(int.bit_count, self.replaced.values()))
+
+
+def count_acknowledged(
+    leases: Mapping[int, Lease], session: int, settled: Sequence[int], counted: dict[int, int]
+) -> int:
+    """Returns how many records a `settled` column is certain to take from the session's leases.
+
+    It leaves out the bits that `counted` has for a lease, and adds the others there.
+    """
+    records, numbers = 0, iter(settled)
+    for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
+        lease = leases.get(lease_id)
+        if lease is None or lease.session != session:
+            continue
+        bits = within(lease, first, count) if count else lease.bits
+        if count in (0, bits.bit_count()):
+            before = counted.get(lease_id, 0)
+            records += (bits & ~before).bit_count()
+            counted[lease_id] = before | bits
+    return records

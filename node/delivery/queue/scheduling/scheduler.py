@@ -1,0 +1,596 @@
+"""Chooses which records of a queue to lease to which consumers. Runs on the partition leader.
+
+cursor ─► Classifier ─► waiting rows ─► delay, expiry, ─► tenant fairness, ─► LeaseBuilder
+   │                                    key order, size   priority                 ▲
+   └───────────────────── plain records, when no row is ready ─────────────────────┘
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby, islice, starmap
+from operator import itemgetter
+
+from cluster import features
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.base.records.compression import COMPRESSED
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
+from node.delivery.queue.scheduling.budget import BYTES_PER_US, LEASE_US
+from node.delivery.queue.scheduling.classification import needs_classification
+from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
+from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
+from node.delivery.queue.scheduling.length_limit import LengthLimit
+from node.delivery.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
+from node.delivery.queue.scheduling.reserve import Reserve
+from node.delivery.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
+from node.delivery.queue.targeting.targeting import Targeting
+from node.log.produce.overflow import Overflow, records_in
+from node.log.read.request import ReceiveLimits
+from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
+from node.partition.offset_bits import first_bit, lowest, run_bits
+from node.partition.queues.queue import Queue
+from node.partition.queues.turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
+from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
+
+# A node that crashes may have appended records this long after the time that it last saved.
+_UNSAVED_MS_MAX = 30_000
+
+
+@dataclass(slots=True)
+class TurnPlan:
+    """Holds the scheduler's part of a QueueTurn, and what remains after it."""
+
+    granted: tuple[int, ...] = ()
+    selected: tuple[Selection, ...] = ()
+    ahead: GrantsAhead | None = None
+    sorted: list[Sorting] = field(default_factory=list)
+    dropped: tuple[int, ...] = ()
+    evicted: tuple[Eviction, ...] = ()
+    leased_rows: dict[int, None] = field(default_factory=dict)
+    granted_before: int = 0  # the selector's count of granted records when the turn began
+    capacity: int = 0  # how many more records the queue may have on lease
+    plain_records: int = 0  # left at the cursor and in no need of classification
+    is_partial: bool = False  # the next turn may find more records to lease
+    has_more_work: bool = False  # another turn must follow, even if this one proposes nothing
+    damage: StorageError | None = None  # cut the turn short; the other fields are still valid
+
+    @property
+    def removes_records(self) -> bool:
+        return bool(self.dropped or self.evicted)
+
+
+class LeaseScheduler:
+    """Plans the turns of one queue.
+
+    The leader calls `schedule`, proposes the plan and calls `turn_ended`, whether or not the plan
+    was applied. The scheduler then reads the outcome from the state machine. `supply` describes
+    what further credit could have leased in the last turn. MessageGroups explains `is_owner`.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        reader: BatchReader,
+        settings: QueueSettings,
+        isolation: IsolatedConsumers,
+        is_owner: Callable[[int], bool] = lambda _session: True,
+    ) -> None:
+        if settings.message_groups:
+            isolation.waive()  # A suspect must stay with its group.
+        self.plan = TurnPlan()  # of the latest turn
+        self.supply = Supply()
+        self.is_classifying_all = False  # until the cursor has reached the end
+        self.is_held = False  # nothing is leased until older partitions are finished
+        self.holds_groups = False  # the same, but only for records of message groups
+        self.sizes = BatchSizes(reader.store)
+        self._length = LengthLimit(queue, reader)
+        # In a declared queue: unleased records for which a consumer had credit when they arrived.
+        self._promised = 0
+        self._classify_until = 0  # see `_awaits_classification`
+        self._queue = queue
+        self._reader = reader
+        self._store = reader.store
+        self._epoch = queue.seeks, reader.store.machine.machine_version, isolation.waived_below
+        self.isolation = isolation
+        # A seek replaces it.
+        self.backlog = BacklogIndex(queue, reader, settings, isolation.waived_below)
+        self.targeting = Targeting(
+            queue, reader, self.backlog, has_groups=settings.message_groups, is_owner=is_owner
+        )
+        self._suspects = SuspectPolicy(queue, reader, isolation)
+        self._appends = PendingAppends()
+
+    def close(self) -> None:
+        self.backlog.classifier.close()
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether applied or proposed entries lease all due records, and isolation is inactive."""
+        is_at_end = self._queue.cursor == self._store.machine.next_offset
+        if not (self._appends.is_caught_up and is_at_end) or self.targeting.needs_turns:
+            return False
+        backlog = self.backlog
+        return not (backlog.has_work or backlog.expiry.expired_rows or self.isolation.is_active)
+
+    @property
+    def has_records(self) -> bool:
+        """Whether a turn with credit might lease something."""
+        backlog = self.backlog
+        return bool(
+            backlog.ready
+            or backlog.suspects
+            or backlog.oversized
+            or backlog.has_work
+            or self.plan.is_partial
+            or self.plan.plain_records
+            or (self._queue.cursor < self._store.machine.stable_offset and self._can_classify())
+        )
+
+    @property
+    def ready_suspects(self) -> int:
+        """How many suspects wait only for an isolated consumer. `supply` leaves them out."""
+        return max(0, min(self.backlog.suspects.records, self.plan.capacity))
+
+    @property
+    def ready_records(self) -> int:
+        """The length of the queue, which is exact once new records are classified."""
+        return self._length.ready_records(self.backlog)
+
+    def has_oversized_for(self, limits: ReceiveLimits) -> bool:
+        """Returns whether a record that was too large for others may fit these limits."""
+        return self.plan.capacity > 0 and self.backlog.oversized.has_any_for(limits)
+
+    def reoffer_oversized(self) -> None:
+        self.backlog.oversized.clear()
+        if self.backlog.groups is not None:
+            self.backlog.groups.reoffer_oversized()
+
+    def schedule(
+        self,
+        consumers: ConsumerSelector,
+        now_ms: int,
+        settings: QueueSettings,
+        *,
+        index: int,
+        settled: Sequence[int] = (),
+        late_acks: Mapping[int, int] | None = None,
+        is_reclaiming: bool = False,
+        returning: Iterable[int] = (),
+        reserves: Sequence[tuple[Reserve, AttachedConsumer]] = (),
+    ) -> TurnPlan:
+        """Plans the entry at `index`, which also carries the acknowledgements in `settled`.
+
+        `late_acks` has the bits that these take from waiting rows. An entry that `is_reclaiming`
+        records leases none, because the policies have yet to see its effect. `reserves` get what
+        the consumers' credit leaves. The entry may requeue the records of `returning` leases.
+        """
+        machine, backlog = self._store.machine, self._current_backlog(settings)
+        late_acks, targeting = late_acks or {}, self.targeting
+        targeting.begin_turn()
+        plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
+        self._appends.prune(machine.applied_index, index)
+        self._appends.is_caught_up = False
+        backlog.oversized.offer(consumers)
+        leases, plan.granted_before = None, consumers.granted_records
+        if self._promised:
+            self._promised = consumers.credit_up_to(self._promised)
+        try:
+            is_synced = backlog.sync_from_state(
+                now_ms, settled, can_promote=self._can_promote(), returning=returning
+            )
+            if backlog.suspects and targeting.is_selecting:
+                self.isolation.waive()  # The isolated consumers might not select them.
+                plan.is_partial, is_synced = True, False
+            if is_synced and not is_reclaiming:
+                for row_id, bits in late_acks.items():
+                    backlog.withhold(row_id, bits)
+                if settings.rules is not None and (due := backlog.delay.take_newly_due()):
+                    self._promised = consumers.credit_up_to(self._promised + due)
+                if targeting.is_selecting:
+                    targeting.search()
+                leases = self._lease_builder(consumers, settings, index, self._available_records())
+                self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
+            plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
+            plan.has_more_work |= plan.is_partial
+        except (CorruptRow, CorruptEntry) as error:
+            plan.damage, plan.is_partial, plan.has_more_work = error, False, False
+        if leases is not None:
+            self._add_leases(leases, settings)
+        if targeting.is_in_use:
+            has_capacity = plan.damage is None and (leases is None or plan.capacity > 0)
+            targeting.end_turn(is_partial=plan.is_partial, has_capacity=has_capacity)
+        self.is_classifying_all &= plan.is_partial
+        self.supply = self._supply(settings)
+        return plan
+
+    def _available_records(self) -> int:
+        """Returns how many records the consumers have to share."""
+        queue, machine = self._queue, self._store.machine
+        records = machine.stable_offset - queue.cursor + self._appends.records
+        if machine.compacted:
+            records -= machine.compacted.count(queue.cursor, machine.stable_offset)
+        if self.targeting.needs_turns:
+            return records + queue.waiting_records
+        return records + self.backlog.ready.records
+
+    def _add_leases(self, leases: LeaseBuilder, settings: QueueSettings) -> None:
+        plan = self.plan
+        plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
+        plan.capacity = leases.capacity
+        leased = leases.consumers.granted_records - plan.granted_before
+        self._promised = max(0, self._promised - leased)
+        if settings.rules is not None:  # A delayed record arrives when it becomes due.
+            promoted = (group for one in plan.sorted if one.source for group in one.groups)
+            self._promised += sum(group.bits.bit_count() for group in promoted)
+        read_us = self.sizes.read_bytes // BYTES_PER_US
+        self._reader.budget.spend(LEASE_US * leases.count + read_us)
+
+    def turn_ended(self) -> None:
+        plan, mark_changed = self.plan, self.backlog.mark_changed
+        for row_id in (*plan.leased_rows, *plan.dropped):
+            mark_changed(row_id)
+        for sorting in plan.sorted:
+            for row_id in filter(None, (sorting.source, *(one.joins for one in sorting.groups))):
+                mark_changed(row_id)
+
+    def admit(
+        self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
+    ) -> Overflow | bool:
+        """Decides on an Append for a queue that rejects overflow. See `LengthLimit.admit`."""
+        assert settings.rules is not None
+        backlog = self._current_backlog(settings)
+        return self._length.sync_from_state(backlog, settings.rules) and self._length.admit(
+            append, backlog, settings, consumers, index=index, can_classify=self._can_classify()
+        )
+
+    def grant_appended(
+        self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
+    ) -> list[int]:
+        """Returns the leases to attach to an Append that is about to be proposed at `index`."""
+        appends, budget = self._appends, self._reader.budget
+        if settings.rules is not None and needs_classification(append.features, settings):
+            self._promised = consumers.credit_up_to(self._promised + append.record_count)
+        if needs_classification(0, settings) or self.targeting.needs_turns:
+            appends.is_caught_up = False
+            return []
+        appends.prune(self._store.machine.applied_index, index)
+        size: int | None = len(append.batch)
+        if append.features & COMPRESSED:
+            size = None if consumers.all_accept_zstd else decompressed_bytes(append.batch)
+        is_plain = append.transaction is None and not needs_classification(
+            append.features, settings
+        )
+        if is_plain and settings.message_groups:
+            budget.spend(len(append.batch) // BYTES_PER_US + append.record_count // 8)
+            is_plain = not any(record.HasField("key") for record in records_in(append))
+        proposed = ProposedAppend(index, append.record_count, len(append.batch), is_plain, size)
+        grants: list[int] = []
+        if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
+            leases = self._lease_builder(consumers, settings, index, append.record_count)
+            proposed.granted_records = proposed.lease(leases, 0, 0)
+            budget.spend(LEASE_US * leases.count)
+            for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
+                grants += (self._queue.number, session, lease_ms, first, count)
+        appends.add(proposed)
+        return grants
+
+    def _current_backlog(self, settings: QueueSettings) -> BacklogIndex:
+        """Starts a new index after a seek, a new machine version or a waiver of isolation."""
+        waived_below = self.isolation.waived_below
+        epoch = self._queue.seeks, self._store.machine.machine_version, waived_below
+        if epoch != self._epoch:
+            outdated = self.backlog
+            self._epoch = epoch
+            self.backlog = BacklogIndex(self._queue, self._reader, settings, waived_below)
+            self.targeting.follow(self.backlog)
+            outdated.classifier.close()
+        self.backlog.classifier.configure(settings)
+        if self.backlog.groups is not None:
+            self.backlog.groups.is_held = self.holds_groups
+        return self.backlog
+
+    def _lease_builder(
+        self, consumers: ConsumerSelector, settings: QueueSettings, index: int, available: int
+    ) -> LeaseBuilder:
+        self.sizes.read_bytes = 0
+        leased = self._queue.leased_records + consumers.proposed_records
+        is_paused = self._queue.is_backpressured or self.is_held
+        return LeaseBuilder(
+            consumers,
+            self.sizes,
+            index=index,
+            lease_ms=settings.lease_ms,
+            capacity=0 if is_paused else settings.leased_records_max - leased,
+            available=available,
+        )
+
+    def _fill_plan(
+        self,
+        leases: LeaseBuilder,
+        now_ms: int,
+        settings: QueueSettings,
+        late_acks: Mapping[int, int],
+        reserves: deque[tuple[Reserve, AttachedConsumer]],
+    ) -> None:
+        queue, backlog, plan = self._queue, self.backlog, self.plan
+        end = self._store.machine.stable_offset
+        if backlog.expiry.expired_rows:
+            plan.dropped = self._rows_to_drop(now_ms, settings)
+        # A single active consumer expects its predecessor's records before newer ones.
+        if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
+            self._lease_suspects(leases, now_ms)
+        if (rules := settings.rules) is None or self._enforce(rules, leases, late_acks):
+            self._lease_ready(leases)
+            if reserves and self._may_reserve(leases):
+                self._reserve_ready(leases, reserves)
+        self._promote(now_ms)
+        position = queue.cursor
+        if position < end:
+            plan.has_more_work |= not backlog.classifier.scan_ahead() and bool(queue.sessions)
+            position = self._advance_cursor(leases, now_ms)
+            if reserves and plan.plain_records and not backlog.ready and self._may_reserve(leases):
+                position = self._reserve_new(leases, reserves, position)
+        self._lease_suspects(leases, now_ms)
+        plan.has_more_work |= leases.is_full or bool(plan.dropped)
+        is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
+        is_drained &= not self.targeting.needs_turns
+        is_at_end = position == self._store.machine.next_offset  # No transaction is in the way.
+        if is_at_end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
+            plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
+
+    def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
+        store = self._store
+        confirmed_ms, newer_from = store.confirmed_ms(), store.machine.stable_offset
+        if 0 < confirmed_ms < now_ms:
+            margin_ms = min(_UNSAVED_MS_MAX, (now_ms - confirmed_ms) // 2)
+            newer_from = store.offset_appended_at(confirmed_ms + margin_ms + 1)
+        rows = self.backlog.expiry.rows_to_drop(
+            self._droppable_records(settings), confirmed_ms=confirmed_ms, newer_from=newer_from
+        )
+        return tuple(rows)
+
+    def _enforce(
+        self, rules: QueueRules, leases: LeaseBuilder, late_acks: Mapping[int, int]
+    ) -> bool:
+        """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
+        queue, backlog, plan = self._queue, self.backlog, self.plan
+        is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
+        if rules.priority_max and self._awaits_classification(is_head_needed):
+            return False
+        if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
+            return True
+        if not (
+            backlog.is_current(backlog.now_ms) and self._length.sync_from_state(backlog, rules)
+        ):
+            plan.is_partial = True
+            return False
+        # Credit that came after the records, such as a pull's, must not save them from eviction.
+        reserved = max(0, leases.capacity - self._promised)
+        leases.capacity -= reserved
+        self._lease_ready(leases)
+        leases.capacity += reserved
+        if leases.is_full:
+            return False
+        leaving = [*leases.taken, *starmap(Eviction, late_acks.items())]
+        room = sys.maxsize
+        if rules.dead_letter_exchange is not None:
+            room = DEAD_LETTERS_MAX - queue.dead_letter_records
+        plan.evicted = tuple(
+            self._length.evict(backlog, rules, leaving, room, can_classify=self._can_classify())
+        )
+        plan.leased_rows.update((eviction.source, None) for eviction in plan.evicted)
+        plan.has_more_work |= bool(plan.evicted)
+        return True
+
+    def _awaits_classification(self, is_head_needed: bool) -> bool:
+        """Returns whether a more urgent record may be among those that are not classified yet.
+
+        Records that arrive during the wait do not prolong it, or a busy queue would never deliver.
+        """
+        cursor = self._queue.cursor
+        if is_head_needed and not self._classify_until:
+            self._classify_until = self._store.machine.stable_offset
+        if not is_head_needed or cursor >= self._classify_until or not self._can_classify():
+            self._classify_until = 0
+        return self._classify_until > 0
+
+    def _droppable_records(self, settings: QueueSettings) -> int:
+        if not settings.gives_up_expired:
+            return sys.maxsize
+        if self._store.machine.machine_version < features.EXPIRY:
+            return 0
+        return DEAD_LETTERS_MAX - self._queue.dead_letter_records
+
+    def _lease_suspects(self, leases: LeaseBuilder, now_ms: int) -> None:
+        for row_id in self._suspects.lease(self.backlog, leases, now_ms):
+            self.plan.leased_rows[row_id] = None
+
+    def _lease_ready(self, leases: LeaseBuilder) -> None:
+        if not self.targeting.is_in_use:
+            self._lease_in_order(leases, sys.maxsize)
+            return
+        before = len(leases.taken)
+        has_parked = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
+        self.plan.has_more_work |= has_parked
+        self.plan.leased_rows.update((taken.source, None) for taken in leases.taken[before:])
+
+    def _lease_in_order(self, leases: LeaseBuilder, rounds: int) -> bool:
+        """Serves consumers that may receive any record. Returns False if it had to stop early."""
+        backlog, ready, stored = self.backlog, self.backlog.ready, None
+        while ready and leases.is_open and rounds:
+            rounds -= 1
+            row_id, bits, records_max = ready.next()
+            row, place = self._queue.waiting[row_id], first_bit(bits)
+            if not backlog.expiry.eligible(row_id, row):
+                self.plan.is_partial = True  # more rows expired than one time slice could remove
+                return False
+            offset = row.base_offset + place
+            if stored is None or not stored.base_offset <= offset < stored.next_offset:
+                stored = self._reader.find(offset)
+            consumer = leases.consumers.current
+            takes_run = backlog.key_order is not None and consumer.session.key_runs
+            offered = lowest(bits, 1 if takes_run else records_max)
+            if takes_run and leases.lease_to(consumer, stored, row_id, row, offered):
+                ready.take(row_id, offered)
+                self.plan.leased_rows[row_id] = None
+                self._lease_run(leases, consumer, row_id, offset)
+            elif leased := leases.lease_waiting(stored, row_id, row, offered):
+                ready.take(row_id, leased)
+                self.plan.leased_rows[row_id] = None
+            else:
+                backlog.oversized.add(row_id, place, leases.consumers)
+                ready.put(row_id, row, bits ^ 1 << place)
+                self.plan.is_partial = True  # the unused credit may fit other oversized records
+        return True
+
+    def _may_reserve(self, leases: LeaseBuilder) -> bool:
+        """Selections are applied after ranges, so they would get higher ids than the reserves."""
+        if leases.consumers or leases.consumers.priority_min or leases.selected:
+            return False
+        return not (self.isolation.is_active or self.backlog.suspects)
+
+    def _reserve_ready(
+        self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]]
+    ) -> None:
+        """Stops at a record that is urgent or was delivered before, which waits for credit."""
+        ready = self.backlog.ready
+        while ready and reserves and not any(ready.records_by_priority):
+            row_id, bits, records_max = ready.next()
+            row = self._queue.waiting[row_id]
+            if row.history.delivery_count or not self.backlog.expiry.eligible(row_id, row):
+                return
+            stored = self._reader.find(row.base_offset + first_bit(bits))
+            offered = lowest(bits, records_max) & run_bits(0, stored.next_offset - row.base_offset)
+            leased = leases.lease_reserves(reserves, stored, row_id, row.base_offset, offered)
+            if not leased:
+                return
+            ready.take(row_id, leased)
+            self.plan.leased_rows[row_id] = None
+
+    def _reserve_new(
+        self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]], position: int
+    ) -> int:
+        """Reserves plain records from `position` on, and returns the offset after them."""
+        if self._store.machine.compacted.above(position)[0]:
+            return position
+        for stored in self._reader.scan(position):
+            if stored.base_offset > position or self.backlog.classifier.is_needed_for(stored):
+                break
+            offered = run_bits(0, stored.next_offset - position)
+            count = leases.lease_reserves(reserves, stored, 0, position, offered).bit_count()
+            position += count
+            self.plan.plain_records -= count
+            if position < stored.next_offset or not reserves:
+                break
+        return position
+
+    def _lease_run(
+        self, leases: LeaseBuilder, consumer: AttachedConsumer, head_row_id: int, head: int
+    ) -> None:
+        """Leases the records that follow `head` in its key, up to the first that has to wait."""
+        backlog = self.backlog
+        assert backlog.key_order is not None
+        followers = islice(backlog.key_order.followers(head_row_id, head), consumer.records_left)
+        for row_id, found in groupby(followers, key=itemgetter(0)):
+            row = self._queue.waiting[row_id]
+            bits = sum(1 << offset - row.base_offset for _, offset in found)
+            if not backlog.may_follow(row_id, row, bits):
+                return
+            while bits:
+                if not (consumer.records_left and leases.is_open):
+                    return
+                stored = self._reader.find(row.base_offset + first_bit(bits))
+                if not (leased := leases.lease_to(consumer, stored, row_id, row, bits)):
+                    return
+                self.plan.leased_rows[row_id] = None
+                bits ^= leased
+
+    def _promote(self, now_ms: int) -> None:
+        backlog, plan = self.backlog, self.plan
+        if backlog.delay.overdue_from is None or not self._can_promote():
+            return
+        if backlog.key_order is not None and backlog.key_order.is_indexing:
+            return
+        for due in backlog.delay.release(self._reader.budget.time_slice()):
+            plan.sorted.append(backlog.classifier.promote(*due, now_ms, plan.leased_rows))
+        plan.is_partial |= backlog.delay.overdue_from is not None
+
+    def _advance_cursor(self, leases: LeaseBuilder, now_ms: int) -> int:
+        """Leases or classifies the records at the cursor. Returns the offset after the leases.
+
+        The state machine applies classifications before leases, so a turn does only one of them.
+        """
+        queue, classifier, plan = self._queue, self.backlog.classifier, self.plan
+        machine = self._store.machine
+        position, end = queue.cursor, machine.stable_offset
+        if queue.row_count >= QUEUE_ROWS_MAX:
+            return position
+        for stored in () if classifier.is_needed_at(position) else self._reader.scan(position):
+            position = max(position, stored.base_offset)
+            if classifier.is_needed_for(stored):
+                break
+            while position < stored.next_offset and leases.is_open and not self.backlog.ready:
+                removed = machine.compacted.bits(position, stored.next_offset - position)
+                if not (count := leases.lease_new(stored, position, removed)):
+                    if position == queue.cursor:  # in a row, an oversized record blocks no other
+                        plan.sorted.append(Sorting(position, 1, (RecordGroup(1),)))
+                    plan.is_partial = True
+                    return position
+                position += count
+                if machine.compacted:
+                    position = machine.live_offset(position)  # where the cursor will rest
+            if position < stored.next_offset or position == end or not leases.is_open:
+                plan.plain_records = end - position
+                if machine.compacted:
+                    plan.plain_records -= machine.compacted.count(position, end)
+                return position
+        if self._can_classify() and not self._can_postpone_classifying(leases):
+            plan.is_partial = True
+            if position == queue.cursor:
+                leased = leases.consumers.granted_records - plan.granted_before
+                promised = self._promised - leased - self.backlog.ready.records
+                plan.sorted += classifier.classify(now_ms, promised)
+        return position
+
+    def _can_postpone_classifying(self, leases: LeaseBuilder) -> bool:
+        """Saves a Raft entry while consumers are busy. With key order, no new record overtakes."""
+        is_saturated = bool(self.backlog.ready and self._queue.leases) and not leases.count
+        is_saturated &= not (self.is_classifying_all or self.targeting.is_selecting)
+        return is_saturated and self.backlog.key_order is not None
+
+    def _can_classify(self) -> bool:
+        """Keeps half of the rows for leases and retries, or a tenth if nothing else is ready."""
+        key_order = self.backlog.key_order
+        is_starved = not self.backlog.ready or self.targeting.is_selecting
+        if key_order is not None and not key_order.has_capacity(is_starved=is_starved):
+            return False
+        return self._queue.row_count <= QUEUE_ROWS_MAX * (9 if is_starved else 5) // 10
+
+    def _can_promote(self) -> bool:
+        """Allows more rows than `_can_classify`, so that new records cannot starve due ones."""
+        queue, backlog = self._queue, self.backlog
+        if backlog.key_order is not None and backlog.key_order.is_full:
+            return False
+        if backlog.ready and not self.targeting.is_selecting:
+            return queue.row_count <= QUEUE_ROWS_MAX * 6 // 10
+        # If nothing else could free a row, promoting is the only way forward.
+        return queue.row_count < QUEUE_ROWS_MAX or queue.waiting_records == queue.delayed_records
+
+    def _supply(self, settings: QueueSettings) -> Supply:
+        plan, ready = self.plan, self.backlog.ready
+        if plan.damage is not None:
+            return Supply()
+        # A tenant's priorities must not attract credit away from the tenants of other partitions.
+        priority = 0 if settings.tenant_header else max(ready.records_by_priority, default=0)
+        if priority:
+            records = ready.records_by_priority[priority]
+        else:
+            records = ready.records + plan.plain_records
+        return Supply(max(0, min(records, plan.capacity)), priority, plan.is_partial)

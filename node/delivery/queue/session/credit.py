@@ -1,0 +1,185 @@
+"""Decides at which partitions a consumer's credit is placed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from node.delivery.queue.session.demand import DemandPool
+from node.delivery.queue.session.window import CreditWindow
+from node.v1 import consume_pb2 as pb
+
+
+class CreditAllocator:
+    """Represents one consumer in the demand pool, and moves its credit to where records wait.
+
+    Credit that no record waits for is parked at the leaders, so that a lease can ride on the append
+    of a new record. It is recalled when the pool offers records of another partition. Nothing is
+    placed before `start`. For a consumer with a priority, `announce` receives the partitions to
+    which it could move credit.
+    """
+
+    def __init__(
+        self,
+        window: CreditWindow,
+        pool: DemandPool,
+        consumer: pb.OpenConsumer,
+        partitions: Sequence[int],
+        *,
+        announce: Callable[[frozenset[int]], None],
+    ) -> None:
+        self.window = window
+        self.session_id = consumer.session_id
+        self.priority = consumer.priority
+        self.is_selective = bool(consumer.selector)
+        self.partitions: frozenset[int] = frozenset()  # attached and not paused
+        self.is_running = False
+        self._pool = pool
+        first = pool.next_position() % len(partitions)
+        self._parking_order = [*partitions[first:], *partitions[:first]]
+        self._paused: set[int] = set()
+        self._promised: dict[int, int] = {}  # records by partition, for credit being recalled
+        # Partitions that asked this consumer for credit directly, oldest request first.
+        self._starved: dict[int, None] = {}
+        self._is_starved_next = True  # these alternate with the pool's offers
+        self._announce = announce
+        self._announced: frozenset[int] = frozenset()
+
+    def start(self) -> None:
+        self.is_running = True
+        self.rebalance()
+
+    def stop(self) -> None:
+        self.is_running = False
+        self._pool.remove(self)
+
+    def update(self, state: pb.ConsumerState) -> None:
+        """Applies a leader's report."""
+        partition = state.partition
+        is_first = partition not in self.window.credits
+        settled = self.window.update(state)
+        if state.backlog == pb.BACKLOG_STATE_STARVED:
+            self._starved[partition] = None
+        else:
+            self._starved.pop(partition, None)
+        if is_first:
+            self._update_partitions()
+        self.rebalance(freed=(partition, settled) if settled > 0 else None)
+
+    def add_partitions(self, partitions: Iterable[int]) -> None:
+        self._parking_order += partitions
+
+    def leader_lost(self, partition: int) -> None:
+        self.window.leader_lost(partition)
+        self._starved.pop(partition, None)
+        self._update_partitions()
+        self.rebalance()
+
+    def pause(self, partitions: Iterable[int], is_paused: bool) -> None:
+        if is_paused:
+            self._paused.update(partitions)
+        else:
+            self._paused.difference_update(partitions)
+        self._update_partitions()
+        self.rebalance()
+
+    def renew(self, partition: int) -> bool:
+        """Returns whether an acknowledgement takes the credit that it frees to its partition."""
+        window = self.window
+        if partition not in self.partitions or window.may_be_exceeded or not self.is_running:
+            return False
+        if not self.partitions.isdisjoint(self._starved):
+            return False
+        held = window.credits[partition].state.held_records
+        return self._pool.renew(self, partition, held=held, window=window.records)
+
+    def offer(self, partition: int, records: int, ways: int) -> int:
+        claimed = self._move(partition, min(records, -(-self.window.records // ways)))
+        self._is_starved_next |= claimed > 0
+        return claimed
+
+    def offer_suspect(self, partition: int) -> bool:
+        return self.window.volunteer(partition)
+
+    def rebalance(self, freed: tuple[int, int] | None = None) -> None:
+        """Distributes free credit. `freed` names a partition and the records just settled there."""
+        if not self.is_running:
+            return
+        window = self.window
+        for partition in window.credits if window.free_records < 0 else self._paused:
+            if (credit := window.credits.get(partition)) is not None:
+                window.recall(partition, credit.unused_records)
+        window.confirm_isolation()
+        if self._promised:
+            self._keep_promises()
+        if window.has_room:
+            if self._is_starved_next:
+                self._feed_starved()
+            self._pool.add(self)
+            self._feed_starved()
+            self._park(freed)
+        else:
+            self._pool.remove(self)
+        if self.priority and not self.is_selective and len(self._parking_order) > 1:
+            spare = self.partitions if window.has_room else frozenset()
+            if spare != self._announced:
+                self._announced = spare
+                self._announce(spare)
+
+    def _update_partitions(self) -> None:
+        self.partitions = frozenset(self.window.credits.keys() - self._paused)
+
+    def _move(self, target: int, records: int) -> int:
+        """Sends free credit, and recalls the rest from partitions that have no use for it."""
+        moved = self.window.allow(target, records)
+        if moved == records or self.window.credits[target].is_recalling:
+            return moved
+        idle = [
+            (-credit.unused_records, partition)
+            for partition, credit in self.window.credits.items()
+            if credit.unused_records
+            and credit.state.backlog == pb.BACKLOG_STATE_IDLE
+            and not self._pool.has_supply(partition, self)
+        ]
+        for _, partition in sorted(idle):
+            if recalled := self.window.recall(partition, records - moved):
+                self._promised[target] = self._promised.get(target, 0) + recalled
+                moved += recalled
+        return moved
+
+    def _keep_promises(self) -> None:
+        for partition, records in list(self._promised.items()):
+            if partition in self.partitions and (sent := self.window.allow(partition, records)):
+                self._promised[partition] -= sent
+                self._starved.pop(partition, None)
+        if not any(credit.is_recalling for credit in self.window.credits.values()):
+            broken, self._promised = self._promised, {}
+            for partition, records in broken.items():
+                if records:
+                    self._pool.release_claim(partition, records)
+
+    def _feed_starved(self) -> None:
+        starved = [p for p in self._starved if p in self.partitions and not self._promised.get(p)]
+        for partition in starved:
+            if self._move(partition, -(-self.window.records // len(starved))):
+                self._is_starved_next = False
+            if self.window.credits[partition].state.backlog != pb.BACKLOG_STATE_STARVED:
+                del self._starved[partition]
+
+    def _park(self, freed: tuple[int, int] | None) -> None:
+        """Tops up the partitions that have less than half of an even share.
+
+        The one that freed the credit comes first, as the likeliest to receive the next records.
+        """
+        even = max(1, self.window.records // len(self._parking_order))
+        if freed is not None:
+            self._top_up(freed[0], max(even, freed[1]))
+        for partition in self._parking_order:
+            if self.window.free_records <= 0:
+                return
+            self._top_up(partition, even)
+
+    def _top_up(self, partition: int, level: int) -> None:
+        if partition in self.partitions:
+            unused = self.window.credits[partition].unused_records
+            if 2 * unused < level:
+                self.window.allow(partition, level - unused)

@@ -1,0 +1,78 @@
+"""Implements the serving node's end of a consumer's link to a node that leads partitions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol, Self
+
+from cluster.tasks import TaskGroup
+from node.delivery.queue.leader.leader_link import LeaderLink
+from node.v1 import consume_pb2 as pb
+from quorumq.channel import CallFailed
+
+logger = logging.getLogger(__name__)
+
+
+class LinkStream(Protocol):
+    """Is a quorumq.channel.RequestStream to another node, or this node's own LeaderLink."""
+
+    def __aiter__(self) -> Self: ...
+    async def __anext__(self) -> pb.ConsumeLinkResponse: ...
+    async def write(self, request: pb.ConsumeLinkRequest) -> None: ...
+    def cancel(self) -> None: ...
+
+
+class NodeLink:
+    """Passes each response to `received`, and calls `ended` once, however the link ends. While
+    `received` blocks, the leader stops sending, and soon stops leasing."""
+
+    def __init__(
+        self,
+        node_id: int,
+        stream: LinkStream,
+        *,
+        received: Callable[[NodeLink, pb.ConsumeLinkResponse], Awaitable[None]],
+        ended: Callable[[NodeLink], None],
+    ) -> None:
+        self.node_id = node_id
+        self._stream = stream
+        self._received = received
+        self._ended = ended
+        self._requests: deque[pb.ConsumeLinkRequest] = deque()
+        self._woken = asyncio.Event()
+        self._local: LeaderLink | None = None  # While it runs, it is called without a writer.
+
+    def send(self, **request: Any) -> None:
+        if self._local is not None:
+            self._local.handle(pb.ConsumeLinkRequest(**request))
+        else:
+            self._requests.append(pb.ConsumeLinkRequest(**request))
+            self._woken.set()
+
+    async def run(self) -> None:
+        """Returns when the stream ends."""
+        try:
+            async with TaskGroup(f"link to node {self.node_id}") as tasks:
+                writer = tasks.start(self._write_all(), name="writer")
+                async for response in self._stream:
+                    await self._received(self, response)
+                writer.cancel()
+        except CallFailed as failure:
+            logger.info("consuming from node %d: %s", self.node_id, failure)
+        finally:
+            self._local = None
+            self._stream.cancel()
+            self._ended(self)
+
+    async def _write_all(self) -> None:
+        while True:
+            while self._requests:
+                await self._stream.write(self._requests.popleft())
+            if isinstance(self._stream, LeaderLink):
+                self._local = self._stream
+                return
+            self._woken.clear()
+            await self._woken.wait()

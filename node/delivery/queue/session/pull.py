@@ -1,0 +1,617 @@
+"""Serves Pull, which leases records to callers that keep no stream.
+
+Each request has its own session, named after the session id and the request id, which ends with its
+last lease. A repeat through any node therefore finds the leases of the first attempt. A response
+has records of one partition. With a session timeout, each request renews the leases of the earlier
+ones. That timeout is stored as their deadline, so it survives a leader change.
+
+A "look" asks a leader whether it has records, without leasing any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import zlib
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+
+from cluster import features
+from cluster.api import ProposalOutcomeUnknown
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.delivery.consumer_stream import check_session_timeout, requested_partitions
+from node.delivery.queue.leader.leader_link import AttachedPartition
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.queue.receipts import receipts_of
+from node.delivery.queue.scheduling.attached import AttachedConsumer, limits_of
+from node.delivery.queue.session.demand import LOW_PRIORITY_EVERY
+from node.delivery.queue.session.long_poll import LongPoll
+from node.delivery.queue.session.supply_feed import DemandPools
+from node.delivery.selectors import check_selector
+from node.log.read.request import accepts_zstd, check_message_bytes, record_skipped
+from node.partition.offset_bits import runs
+from node.partition.queues.lease_deadlines import overdue
+from node.partition.queues.turn import EXPIRE_NOW
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.subscription_settings import (
+    QueueSettings,
+    check_lease,
+    queue_settings,
+)
+from node.store.replica.local import LocalReplica
+from node.v1 import consume_pb2 as own
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+
+RECORDS_MAX = 10_000
+ANSWER_BYTES_MAX = 4 << 20  # More would stall the node. The first batch may be larger.
+WAIT_MS_MAX = 60_000
+LEASE_MS = 30_000  # for a subscription whose leases last as long as the session
+_ID_BYTES_MAX = 200
+_LOOK_S = 2.0  # A longer wait takes several looks.
+_COVERED_LOOKS = 5  # A poll that supply reports cover looks once in this many intervals.
+_CLASSIFY_S = 0.25  # how long a look waits for the leader to classify new records
+_SEARCH_S = 0.5  # the same for the search of a selector
+_PATIENCE_S = 1.0  # for partitions without a leader; elections take less time
+_LATE_S = 0.25  # A leader's response may arrive this long after its wait has ended.
+_PAUSE_S = 0.05
+_GRANT_S = 1.0  # for ready records to be leased to this pull or to another consumer
+
+
+@dataclass(slots=True)
+class _Search:
+    """Holds what one Pull knows about its partitions, which are in order of preference."""
+
+    topic: Topic
+    partitions: list[int]
+    look: own.PullLookRequest
+    deadline: Deadline
+    by_priority: bool
+    is_single_attempt: bool
+    follows_growth: bool
+    has_idle_expiry: bool  # which its leader measures, and so must see the pull wait
+    leasing_group_id: int = 0  # where the request may hold records
+    errors: dict[int, RequestRefused] = field(default_factory=dict)
+    unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
+
+    @property
+    def is_passive(self) -> bool:
+        """Whether it needs no look to find an earlier attempt or to renew leases."""
+        return self.is_single_attempt and not (self.look.caller or self.is_selective)
+
+    @property
+    def is_selective(self) -> bool:
+        return self.look.HasField("selective")
+
+    @property
+    def waits_at_leaders(self) -> bool:
+        """Whether supply reports cannot take the place of a look that waits."""
+        return self.has_idle_expiry or self.is_selective
+
+
+class PullService:
+    """Serves Pull requests by leasing records from the leaders of the requested partitions."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        dispatchers: DispatcherRegistry,
+        pools: DemandPools,
+        tasks: TaskGroup,
+    ) -> None:
+        self._tasks = tasks
+        self._pools = pools
+        self._router = router
+        self._dispatchers = dispatchers
+        self._look = router.offer(
+            "queue.pull_look",
+            own.PullLookRequest,
+            own.PullLookResponse,
+            self._look_here,
+            relays=True,
+        )
+        # It is a separate operation, so that releases without session timeouts reject it.
+        self._renew = router.offer(
+            "queue.pull_renew",
+            own.PullLookRequest,
+            own.PullLookResponse,
+            self._renew_here,
+            relays=True,
+        )
+        self._pull = router.offer(
+            "queue.pull",
+            own.PullPartitionRequest,
+            own.PullPartitionResponse,
+            self._pull_here,
+            changes=True,
+            relays=True,
+        )
+        self._abandon = router.offer(
+            "queue.pull_abandon",
+            own.CloseSessionRequest,
+            own.CloseSessionResponse,
+            self._abandon_here,
+            changes=True,
+            relays=True,
+        )
+
+    async def pull(
+        self,
+        topic: Topic,
+        subscription: Subscription,
+        pull: pb.PullRequest,
+        session_id: str,
+        call: Call,
+    ) -> wire.PullResponse:
+        """Returns records of one partition, or none if the wait ends first. Raises RequestRefused
+        if the request is invalid or no partition answers."""
+        settings = queue_settings(subscription.settings)
+        request = _leader_request(pull, subscription.subscription_id, session_id, settings)
+        partitions = requested_partitions(pull.partitions, topic)
+        if pull.selector:
+            check_selector("selector", pull.selector)
+            await self._router.ensure_cluster_version(features.SELECTORS)
+        deadline = Deadline.of(call, wait_ms=pull.wait_ms)
+        # Leaders answer when the wait is over. Without time for that they would seem to be gone.
+        answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
+        wait_until = min(asyncio.get_running_loop().time() + pull.wait_ms / 1000, answer_by)
+        draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
+        rules = settings.rules
+        search = _Search(
+            topic,
+            [*partitions[start:], *partitions[:start]],
+            own.PullLookRequest(
+                subscription_id=subscription.subscription_id,
+                session_id=request.consumer.session_id,
+                caller=sessions_of(session_id) if pull.session_timeout_ms else "",
+                lease_ms=request.consumer.lease_ms,
+                selective=request.consumer if pull.selector else None,
+            ),
+            deadline,
+            by_priority=draw % LOW_PRIORITY_EVERY > 0,
+            is_single_attempt=pull.single_attempt,
+            follows_growth=not pull.partitions,
+            has_idle_expiry=rules is not None and rules.idle_expiry_ms is not None,
+        )
+        try:
+            leased = await self._lease(search, request, wait_until)
+        except (asyncio.CancelledError, RequestRefused):
+            if pull.single_attempt and search.leasing_group_id:
+                with contextlib.suppress(TaskGroupClosing):
+                    self._tasks.start(self._release_abandoned(search), name="abandoned pull")
+            raise
+        statuses = [
+            wire.PartitionStatus(partition=partition, error=refused.error)
+            for partition, refused in sorted(search.errors.items())
+        ]
+        return wire.PullResponse(
+            session_id=session_id,
+            deliveries=leased.deliveries,
+            records_skipped=leased.records_skipped,
+            statuses=statuses,
+        )
+
+    async def _lease(
+        self, search: _Search, request: own.PullPartitionRequest, wait_until: float
+    ) -> own.PullPartitionResponse:
+        # With one partition there is nothing to choose, so the look would only cost a round trip.
+        request.is_direct = (
+            search.is_passive
+            and len(search.partitions) == 1
+            and self._router.catalog.counters.machine_version >= features.LEASE_OPTIONS
+        )
+        loop, subscription_id = asyncio.get_running_loop(), search.look.subscription_id
+        # A report on a record that was just stored must have time to arrive.
+        may_rely = search.is_passive and wait_until - loop.time() > 2 * _LATE_S
+        if not (may_rely and self._pools.may_skip_look(subscription_id, search.partitions)):
+            leased = await self._try_once(search, request)
+            if leased.deliveries or leased.records_skipped or loop.time() >= wait_until:
+                return leased
+        request.is_direct = False
+        with self._pools.join(search.topic, subscription_id, search.partitions) as pool:
+            poll = LongPoll(pool, request, search.partitions)
+            return await self._wait(search, poll, request, wait_until)
+
+    async def _try_once(
+        self, search: _Search, request: own.PullPartitionRequest
+    ) -> own.PullPartitionResponse:
+        if request.is_direct:
+            try:
+                return await self._ask(search, search.partitions[0], request)
+            except RequestRefused as refused:
+                # A look waits for a leader that has not heard of a new subscription yet.
+                if refused.reason != "NO_LEADER" or search.deadline.left_s() < _PAUSE_S:
+                    raise
+        for partition in await self._find(search):
+            leased = await self._ask(search, partition, request)
+            if leased.deliveries or leased.records_skipped:
+                return leased
+        return own.PullPartitionResponse()
+
+    async def _ask(
+        self, search: _Search, partition: int, request: own.PullPartitionRequest
+    ) -> own.PullPartitionResponse:
+        group_id = search.leasing_group_id = search.topic.group_ids[partition]
+        leased = await self._router.ask(group_id, self._pull, request, search.deadline)
+        if not leased.deliveries:
+            search.leasing_group_id = 0
+        return leased
+
+    async def _release_abandoned(self, search: _Search) -> None:
+        """Returns the records of a pull that nobody will receive. If it fails, they expire."""
+        request = own.CloseSessionRequest(
+            subscription_id=search.look.subscription_id, session_id=search.look.session_id
+        )
+        with contextlib.suppress(RequestRefused):
+            within = Deadline(HOLD_S)
+            await self._router.ask(search.leasing_group_id, self._abandon, request, within)
+
+    async def _wait(
+        self, search: _Search, poll: LongPoll, request: own.PullPartitionRequest, until: float
+    ) -> own.PullPartitionResponse:
+        leased = own.PullPartitionResponse()
+        async with TaskGroup("pull") as tasks:
+            tasks.start(self._look_periodically(search, poll), name="look")
+            if search.follows_growth:
+                tasks.start(self._follow_growth(search, poll, tasks, until), name="growth")
+            for partition in search.partitions if search.waits_at_leaders else search.unreported:
+                waiting = self._wait_at_leader(search, poll, partition, until)
+                tasks.start(waiting, name=str(partition))
+            while (candidate := await poll.next_partition(until)) is not None:
+                partition, request.is_offered = candidate
+                leased = await self._ask(search, partition, request)
+                search.errors.pop(partition, None)
+                if leased.deliveries or leased.records_skipped:
+                    break
+            tasks.cancel()
+        return leased
+
+    async def _follow_growth(
+        self, search: _Search, poll: LongPoll, tasks: TaskGroup, until: float
+    ) -> None:
+        async for topic, added in self._router.growths(search.topic):
+            search.topic, search.partitions = topic, [*search.partitions, *added]
+            poll.add_partitions(added)
+            for partition in added if search.waits_at_leaders else ():
+                waiting = self._wait_at_leader(search, poll, partition, until)
+                tasks.start(waiting, name=str(partition))
+
+    async def _look_periodically(self, search: _Search, poll: LongPoll) -> None:
+        """Renews the caller's leases, and finds what supply reports leave out: errors, records too
+        large for others, and leases that a concurrent copy of this request received."""
+        for interval in itertools.count(1):
+            if search.is_passive and not search.errors:
+                await poll.while_covered()
+            await asyncio.sleep(_LOOK_S)
+            is_covered = poll.is_covered and not (search.look.caller or search.errors)
+            if is_covered and interval % _COVERED_LOOKS:
+                continue
+            try:
+                for partition in await self._find(search):
+                    poll.wake(partition)
+            except RequestRefused as refused:
+                if not refused.error.retriable:
+                    raise  # the subscription was deleted
+
+    async def _wait_at_leader(
+        self, search: _Search, poll: LongPoll, partition: int, until: float
+    ) -> None:
+        """Polls a leader that measures idleness, searches for a selector, or sends no reports."""
+        look, loop = own.PullLookRequest(), asyncio.get_running_loop()
+        look.MergeFrom(search.look)
+        group_id = search.topic.group_ids[partition]
+        while search.waits_at_leaders or partition in search.unreported:
+            look.wait_ms = max(0, int(1000 * min(_LOOK_S, until - loop.time())))
+            with contextlib.suppress(RequestRefused):  # the periodic look reports it
+                within = Deadline(_LOOK_S + _LATE_S)
+                answer = await self._router.ask(group_id, self._look, look, within)
+                if answer.holds or answer.has_records:
+                    poll.wake(partition)
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _find(self, search: _Search) -> list[int]:
+        """Returns the partitions where the request already holds records, or else those that have
+        some, most urgent first. Raises RequestRefused if no partition answers."""
+        operation, deadline = self._renew if search.look.caller else self._look, search.deadline
+        partitions = search.partitions  # A growth replaces the list.
+        group_ids = [search.topic.group_ids[partition] for partition in partitions]
+        while True:
+            # The records of the others do not wait long for a partition that has no leader.
+            within = Deadline(min(_PATIENCE_S, deadline.left_s() / 2))
+            answers = await self._router.ask_all(group_ids, operation, search.look, within)
+            pairs = list(zip(partitions, answers, strict=True))
+            search.errors = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
+            found = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
+            if found:
+                break
+            refused = search.errors[search.partitions[0]]
+            if refused.reason != "NO_LEADER" or deadline.left_s() < _PAUSE_S:
+                raise refused
+            await asyncio.sleep(_PAUSE_S)
+        search.unreported = [p for p, answer in found.items() if not answer.HasField("priority")]
+        ready = [partition for partition, answer in found.items() if answer.has_records]
+        if search.by_priority:
+            ready.sort(key=lambda partition: -found[partition].priority)
+        return [partition for partition, answer in found.items() if answer.holds] or ready
+
+    # --- on the leader ---------------------------------------------------------------------------
+
+    async def _look_here(
+        self, local: LocalReplica, request: own.PullLookRequest
+    ) -> own.PullLookResponse:
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader.lifetime.pull_count += 1
+        local.note_pull(request.subscription_id)
+        if leader.idle_mark.is_set:
+            await leader.idle_mark.record_use()
+        holds = request.session_id in leader.queue.session_numbers
+        if request.HasField("selective") and not holds:
+            return await _look_selectively(leader, request)
+        if not holds:
+            await _refresh_supply(local, leader)
+        if request.wait_ms and not holds:
+            leader.lifetime.waiting_pulls += 1
+            try:
+                await leader.supply.wait_for_records(request.wait_ms / 1000, leader.wake)
+            finally:
+                leader.lifetime.waiting_pulls -= 1
+        return own.PullLookResponse(
+            holds=holds,
+            has_records=_has_records(leader),
+            priority=leader.supply.current.priority,
+        )
+
+    async def _renew_here(
+        self, local: LocalReplica, request: own.PullLookRequest
+    ) -> own.PullLookResponse:
+        """Durably extends the leases of the caller's sessions, and then serves the look."""
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        queue, settle = leader.queue, own.SettleRequest()
+        until_ms = local.store.stamp().log_time_ms + request.lease_ms
+        for number in leader.consumers.sessions_of(request.caller):
+            for lease_id in queue.leases_of[number]:
+                lease, entry = queue.leases[lease_id], len(settle.extended) // 2
+                if bits := overdue(lease, until_ms - 1):
+                    # Records that were extended further keep their deadlines.
+                    for first, last in runs(lease.base_offset, bits) if bits != lease.bits else ():
+                        settle.extended_ranges.extend((entry, first, last - first + 1))
+                    settle.extended.extend((lease_id, request.lease_ms))
+        if settle.extended:
+            outcomes = leader.settle(settle)
+            leader.wake()
+            await outcomes
+        return await self._look_here(local, request)
+
+    async def _pull_here(
+        self, local: LocalReplica, request: own.PullPartitionRequest
+    ) -> own.PullPartitionResponse:
+        session_id = request.consumer.session_id
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
+        leader.lifetime.pull_count += 1
+        local.note_pull(request.consumer.subscription_id)
+        if leader.idle_mark.is_set:
+            await leader.idle_mark.record_use()
+        is_repeat = session_id in leader.queue.session_numbers
+        if not is_repeat and not await _may_find_records(local, leader, request):
+            return own.PullPartitionResponse()
+        changed = asyncio.Event()
+        consumer = AttachedConsumer(
+            request.consumer,
+            partition=local.partition,
+            last_lease_id=0,
+            changed=lambda _consumer: changed.set(),
+            wake=leader.wake,
+        )
+        attached = AttachedPartition(local, leader, consumer)
+        if request.consumer.key_runs:
+            # Otherwise a run would end before the newest records of its key.
+            leader.scheduler.is_classifying_all = True
+        leader.attach(consumer)
+        leader.supply.pulls.add(consumer)
+        answer = own.PullPartitionResponse()
+        try:
+            if is_repeat:  # grants to the first attempt may still be in flight
+                await leader.settle(own.SettleRequest(), consumer)
+            is_restarted = request.restart_leases and bool(consumer.unsent)
+            if not consumer.unsent:
+                consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
+                await _await_grants(consumer, changed)
+            if is_restarted:
+                await _extend(leader, consumer.unsent, request.consumer.lease_ms)
+            await self._take_deliveries(attached, answer)
+            for offset in consumer.skipped:
+                skipped = record_skipped(consumer.limits, local.partition, offset)
+                answer.records_skipped.append(skipped)
+        finally:
+            leader.supply.pulls.remove(consumer)
+            leader.sessions.detach(consumer)
+        if consumer.detached is not None:
+            if consumer.detached.reason == "SESSION_EXPIRED":
+                return own.PullPartitionResponse()  # An operator has revoked its leases.
+            if consumer.detached.reason == "NOT_LEADER":
+                # The router repeats the pull at the next leader, which has any committed leases.
+                raise ProposalOutcomeUnknown(consumer.detached.error.message)
+            raise consumer.detached
+        if not answer.deliveries:
+            await leader.sessions.closings.close(session_id)
+        elif request.expires_at_once:
+            await _extend(leader, (one.lease_id for one in answer.deliveries), EXPIRE_NOW)
+            for delivery in answer.deliveries:
+                delivery.lease_expires_at_ms = local.store.machine.wall_time_ms
+        return answer
+
+    async def _abandon_here(
+        self, local: LocalReplica, request: own.CloseSessionRequest
+    ) -> own.CloseSessionResponse:
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader.sessions.dismiss(request.session_id, "the pull was cancelled")
+        # No lease has the id 0. This only puts an entry behind the grants that are in flight.
+        await leader.settle(own.SettleRequest(settled=(0, 0, 0)))
+        number = leader.queue.session_numbers.get(request.session_id)
+        if number is not None:
+            await _undeliver(leader, leader.queue.leases_of[number])
+            await leader.sessions.closings.close(request.session_id)
+        return own.CloseSessionResponse(was_open=number is not None)
+
+    async def _take_deliveries(
+        self, attached: AttachedPartition, answer: own.PullPartitionResponse
+    ) -> None:
+        """Adds the leases that fit into one message, and releases the others. They may not all fit,
+        because a partly leased batch may be sent whole."""
+        leader, consumer = attached.leader, attached.consumer
+        bytes_left = consumer.limits.message_bytes_max
+        while consumer.unsent:
+            delivery = await attached.next_delivery(self._router.repair)
+            if delivery is None:
+                continue
+            delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
+            bytes_left -= delivery.ByteSize()
+            if bytes_left < 0 and answer.deliveries:
+                await _undeliver(leader, [delivery.lease_id, *consumer.unsent])
+                return
+            answer.deliveries.append(delivery)
+
+
+def _leader_request(
+    request: pb.PullRequest, subscription_id: str, session_id: str, settings: QueueSettings
+) -> own.PullPartitionRequest:
+    """Validates a Pull, and returns the request for its leaders. Raises RequestRefused."""
+    for name, text in (("request_id", request.request_id), ("session_id", session_id)):
+        if not 1 <= len(text.encode()) <= _ID_BYTES_MAX:
+            raise bad_request(name, f"has 1 to {_ID_BYTES_MAX} bytes")
+    if request.max_records > RECORDS_MAX:
+        raise bad_request("max_records", f"{request.max_records} is above {RECORDS_MAX}")
+    check_within("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
+    lease_ms = request.lease_ms if request.HasField("lease_ms") else settings.lease_ms or LEASE_MS
+    if request.session_timeout_ms:
+        check_session_timeout("session_timeout_ms", request.session_timeout_ms)
+        if request.HasField("lease_ms"):
+            text = "does not go together with session_timeout_ms, which ends leases by itself"
+            raise bad_request("lease_ms", text)
+        lease_ms = request.session_timeout_ms
+    if lease_ms:
+        check_lease("lease_ms", lease_ms)
+    message_bytes_max = check_message_bytes(request.max_message_bytes)
+    return own.PullPartitionRequest(
+        consumer=own.OpenConsumer(
+            subscription_id=subscription_id,
+            session_id=sessions_of(session_id) + request.request_id,
+            lease_ms=lease_ms or LEASE_MS,
+            key_runs=request.key_runs,
+            selector=request.selector,
+            message_bytes_max=message_bytes_max,
+            accepts_zstd=accepts_zstd(request.accept_codecs),
+        ),
+        records_max=request.max_records or 1,
+        expires_at_once=not lease_ms,
+        restart_leases=request.restart_leases,
+        bytes_max=min(request.max_bytes or message_bytes_max, message_bytes_max, ANSWER_BYTES_MAX),
+    )
+
+
+def sessions_of(session_id: str) -> str:
+    """Returns the id prefix of a session's pulls. Escaping slashes makes it unambiguous."""
+    return session_id.replace("%", "%25").replace("/", "%2F") + "/"
+
+
+async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) -> None:
+    extended = [number for lease_id in lease_ids for number in (lease_id, lease_ms)]
+    outcomes = leader.settle(own.SettleRequest(extended=extended))
+    leader.wake()
+    await outcomes
+
+
+async def _undeliver(leader: QueueLeader, lease_ids: Collection[int]) -> None:
+    """Releases leases that the caller will not see, without counting their delivery."""
+    returned = [number for lease_id in lease_ids for number in (lease_id, 0, 0, 0, 0)]
+    await leader.settle(own.SettleRequest(returned=returned, undelivered=range(len(lease_ids))))
+
+
+async def _may_find_records(
+    local: LocalReplica, leader: QueueLeader, request: own.PullPartitionRequest
+) -> bool:
+    """Returns whether a new pull is worth a session, which costs log entries."""
+    if request.is_direct:
+        await _refresh_supply(local, leader)
+        return _has_records(leader)
+    return not (leader.sessions.is_reserved() or (request.is_offered and leader.supply.is_taken))
+
+
+def _has_records(leader: QueueLeader) -> bool:
+    """Returns whether a new pull might be leased something."""
+    return (
+        leader.supply.current.records > 0 or leader.planner.has_records
+    ) and not leader.sessions.is_reserved()
+
+
+async def _look_selectively(
+    leader: QueueLeader, request: own.PullLookRequest
+) -> own.PullLookResponse:
+    """Waits for a match. Without `wait_ms`, it waits only briefly for the search to end."""
+    targeting, consumer = leader.scheduler.targeting, request.selective
+    await leader.planner.refresh_hold()
+    with targeting.searching(consumer.selector, limits_of(consumer)) as scan:
+
+        def has_records() -> bool:
+            can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.is_reserved()
+            return can_lease and scan.has_match
+
+        leader.lifetime.waiting_pulls += 1
+        leader.wake()
+        try:
+            async with asyncio.timeout(request.wait_ms / 1000 or _SEARCH_S):
+                while not leader.has_ended:
+                    await leader.supply.next_update()
+                    is_over = scan.has_match or targeting.is_exhausted(scan)
+                    if has_records() or (is_over and not request.wait_ms):
+                        break
+        except TimeoutError:
+            pass
+        finally:
+            leader.lifetime.waiting_pulls -= 1
+        head = scan.matches.head()
+        return own.PullLookResponse(has_records=has_records(), priority=-head[0] if head else 0)
+
+
+async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
+    """Lets the leader classify new and due records, which it does only lazily for an idle queue."""
+    await leader.planner.refresh_hold()
+    supply, due_ms = leader.supply, leader.next_due_ms(local.store.stamp())
+    if supply.current.records and not (leader.is_idle or supply.current.is_partial):
+        return
+    if (
+        leader.planner.has_records
+        or leader.lease_expiry.is_expiring
+        or (due_ms is not None and due_ms <= 0)
+    ):
+        leader.wake()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CLASSIFY_S):
+                await supply.next_update()
+                while (
+                    supply.current.is_partial or leader.lease_expiry.is_expiring
+                ) and not leader.has_ended:
+                    leader.wake()
+                    await supply.next_update()
+                    if supply.current.records:
+                        break
+
+
+async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> None:
+    """Returns when the consumer's leases are committed, or the leader has nothing for it."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_GRANT_S):
+            while consumer.has_backlog and not (
+                consumer.unsent or consumer.skipped or consumer.detached
+            ):
+                changed.clear()
+                await changed.wait()
+    consumer.allow(own.Allow())
+    while consumer.is_in_flight and not consumer.detached:
+        changed.clear()
+        await changed.wait()

@@ -1,0 +1,546 @@
+"""Connects a queue consumer's stream to the leaders of its partitions. Runs on the serving node.
+
+    consumer ◄──► ConsumeSession ──credit, acks───► LeaderLink of each node that leads partitions
+                       │     ▲
+                       │     └── deliveries, states
+                       └── other settlements: separate calls to the leader
+
+A partition without a link waits for a leader, and attaches there with the last lease that it
+received. A leader change is therefore invisible to the consumer, and repeats no delivery.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cluster.api import Leadership
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.delivery.consumer_stream import (
+    WINDOW_BYTES,
+    ConsumerStream,
+    SessionRequest,
+    checked_window,
+    unexpected,
+)
+from node.delivery.queue.session.credit import CreditAllocator
+from node.delivery.queue.session.demand import DemandPool
+from node.delivery.queue.session.heartbeats import HeartbeatRelay
+from node.delivery.queue.session.node_link import LinkStream, NodeLink
+from node.delivery.queue.session.settlements import (
+    SettlementForwarder,
+    SettlementPlan,
+    plan_settlements,
+)
+from node.delivery.queue.session.window import CreditWindow
+from node.store.metadata.partition_router import PartitionRouter
+from node.v1 import consume_pb2 as own
+from quorumq.v1 import messaging_pb2 as pb
+
+SETTLES_MAX = 1_000  # A consumer with this many unanswered Settle messages is not read further.
+_RETRY_S, _ERROR_RETRY_S = 0.02, 0.25  # The second applies after errors other than a leader change.
+_LOST_S_MAX = 5.0  # The credit of a partition without a leader then goes to the others.
+_SETTLE_S_MAX = 5.0  # Other results wait for a settlement, so it then fails and must be repeated.
+_CLOSE_S_MAX = 2.0
+_HEARTBEAT_S = 1.0
+_RELAY_TICKS = 2  # of _HEARTBEAT_S; an older heartbeat is not relayed
+_START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
+
+
+@dataclass(slots=True, eq=False)
+class ServedPartition:
+    partition: int
+    group_id: int
+    lease_id: int = 0  # the highest that has arrived
+    leadership: Leadership | None = None  # where it is attached
+    was_attached: bool = False
+    is_answered: bool = False  # That leader has responded.
+    is_error_reported: bool = False
+    presence: own.PresenceResult | None = None  # the last answer
+
+
+class ConsumeSession:
+    """Serves one session. `open_link` opens a link to a node."""
+
+    def __init__(
+        self,
+        request: SessionRequest,
+        stream: ConsumerStream,
+        *,
+        router: PartitionRouter,
+        settling: SettlementForwarder,
+        pool: DemandPool,
+        heartbeats: HeartbeatRelay,
+        open_link: Callable[[int], LinkStream],
+        draining: asyncio.Event,
+        presence: own.Presence | None = None,
+    ) -> None:
+        opened, topic, _, consumer, partitions = request
+        self._router = router
+        self._settling = settling
+        self._pool = pool
+        self._heartbeats = heartbeats
+        self._open_link = open_link
+        self._draining = draining
+        self._topic = topic
+        self._consumer = consumer
+        self._stream = stream
+        is_new = not opened.HasField("session_id")
+        self._window = CreditWindow(
+            opened.window_records,
+            opened.window_bytes or WINDOW_BYTES,
+            send=self._send_credit,
+            may_hold=() if is_new else partitions,
+        )
+        self._credit = CreditAllocator(
+            self._window, pool, consumer, partitions, announce=self._announce_spare_credit
+        )
+        arrived = () if is_new else opened.last_lease_ids
+        self._last_lease_ids = {last.partition: last.lease_id for last in arrived}
+        self._partitions = {partition: self._new_partition(partition) for partition in partitions}
+        self._follows_growth = not opened.partitions
+        self._is_all_paused = False  # which includes partitions that are added later
+        self._links: dict[int, NodeLink] = {}  # by node id
+        self._link_tasks: dict[int, asyncio.Task[None]] = {}  # by node id
+        self._settles: dict[int, pb.Settle] = {}  # unanswered, by number
+        self._link_acks: dict[int, SettlementPlan] = {}  # those of them that went over links
+        self._last_settle = 0
+        self._answered = asyncio.Event()  # set by results and by first responses
+        self._has_heartbeat = asyncio.Event()
+        self._is_closing = False
+        self._has_ended = False
+        self._tasks = TaskGroup("consume")
+        self._presence = presence
+        self.has_groups = False  # see ConsumerState.has_groups
+        # This is called when a leader has reported on the session, or has been lost.
+        self.on_change: Callable[[], None] = lambda: None
+
+    async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
+        async with self._tasks as tasks:
+            self._stream.send_opened(
+                self._consumer, topic_id=self._topic.topic_id, node_id=self._router.node_id
+            )
+            tasks.start(self._read(requests), name="read")
+            tasks.start(self._forward_heartbeats(), name="alive")
+            tasks.start(self._stream.follow_draining(), name="draining")
+            tasks.start(self._stream.send_heartbeats(), name="heartbeat")
+            for served in self._partitions.values():
+                self._place(served)
+            tasks.start(self._start_credit(), name="start")
+            tasks.start(self._follow_growth(), name="growth")
+            try:
+                await self._stream.write_all()
+            finally:
+                self._has_ended = True
+                self._credit.stop()
+                tasks.cancel()
+
+    @property
+    def window_records(self) -> int:
+        return self._window.records
+
+    # --- an owner in this process, which calls these in place of sending requests ----------------
+
+    @property
+    def partitions(self) -> list[int]:
+        return list(self._partitions)
+
+    def set_window(self, records: int) -> None:
+        self._window.records = records
+        self._credit.rebalance()
+
+    def pause(self, partition: int, is_paused: bool) -> None:
+        self._credit.pause((partition,), is_paused)
+
+    def settle(self, settle: pb.Settle, *, is_repeat: bool = False) -> None:
+        """Sends settlements that name their ranges. The owner bounds how many are unanswered."""
+        if not self._has_ended:
+            self._settle(settle, delay_s=_ERROR_RETRY_S if is_repeat else 0)
+
+    def is_quiet(self, partition: int, *, held: int) -> bool:
+        """Returns whether the leader has no credit, and has leased no more than `held` records."""
+        credit = self._window.credits.get(partition)
+        if credit is None or credit.is_recalling or credit.unused_records:
+            return False
+        return credit.state.held_records <= held
+
+    def report_presence(self, consumers: int, *, is_exclusive: bool) -> None:
+        """Tells the leaders, present and future, how many consumers share the session."""
+        assert self._presence is not None, "the session is not shared"
+        number = self._presence.number + 1
+        self._presence = own.Presence(number=number, consumers=consumers, is_exclusive=is_exclusive)
+        for served in self._partitions.values():
+            if served.leadership is not None and not self._has_ended:
+                self._link_of(served.partition).send(presence=self._presence_at(served))
+
+    def is_presence_accepted(self) -> bool | None:
+        """Returns None until the partitions that have a leader have answered the last report.
+
+        Exclusive use needs the answers of all partitions.
+        """
+        assert self._presence is not None, "the session is not shared"
+        answers = [one.presence for one in self._partitions.values() if one.leadership is not None]
+        current = [one for one in answers if one and one.number == self._presence.number]
+        if any(answer.is_refused for answer in current):
+            return False
+        needed = len(self._partitions if self._presence.is_exclusive else answers)
+        return True if current and len(current) == needed else None
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the leaders report records, but only for another session."""
+        return self._pool.is_reserved_for_others(self._consumer.session_id)
+
+    def _presence_at(self, served: ServedPartition) -> own.Presence | None:
+        if self._presence is None:
+            return None
+        presence = own.Presence(partition=served.partition)
+        presence.MergeFrom(self._presence)
+        return presence
+
+    # --- the consumer ----------------------------------------------------------------------------
+
+    async def _read(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        try:
+            async for request in requests:
+                self._has_heartbeat.set()
+                if await self._handle(request):
+                    break
+        except RequestRefused as refused:
+            self._stream.refuse(refused)
+        while self._settles:
+            await self._next_answer()
+        self._stream.end()
+
+    async def _handle(self, request: pb.ConsumeRequest) -> bool:
+        """Handles a request, and returns whether it has closed the session."""
+        match request.WhichOneof("command"):
+            case "settle":
+                settle = request.settle
+                while len(self._settles) >= SETTLES_MAX or self._must_wait(settle):
+                    await self._next_answer()
+                self._settle(settle)
+                await self._stream.until_responses_drain()
+            case "set_window":
+                self._window.records = checked_window(request.set_window.window_records)
+                if request.set_window.window_bytes:
+                    self._window.size = request.set_window.window_bytes
+                self._credit.rebalance()
+            case "pause" | "resume" as command:
+                if not getattr(request, command).partitions:
+                    self._is_all_paused = command == "pause"
+                named = getattr(request, command).partitions or self._partitions
+                self._credit.pause(self._partitions.keys() & named, command == "pause")
+            case "commit":
+                text = "a subscription of kind QUEUE has no positions: settle its records"
+                result = pb.CommitResult(
+                    partition=request.commit.partition, error=bad_request("commit", text).error
+                )
+                self._stream.send(committed=pb.Committed(result=result))
+                await self._stream.until_responses_drain()
+            case "close":
+                await self._close()
+                return True
+            case "heartbeat":
+                pass
+            case command:
+                raise unexpected(command)
+        return False
+
+    def _must_wait(self, settle: pb.Settle) -> bool:
+        """Returns whether earlier settlements must be answered first. One without ranges covers
+        what they leave of its lease, and forwarded requests may overtake each other."""
+        whole = {_lease(one) for one in settle.settlements if _is_whole_lease(one)}
+        return bool(whole) and any(
+            _lease(one) in whole for before in self._settles.values() for one in before.settlements
+        )
+
+    def _settle(self, settle: pb.Settle, *, delay_s: float = 0) -> None:
+        """Sends acknowledgements over the links, where they can carry credit, and forwards other
+        settlements. Raises RequestRefused if any is malformed."""
+        subscription_id = self._consumer.subscription_id
+        plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
+        if self._draining.is_set():
+            plan.interrupt()
+        number = self._last_settle = self._last_settle + 1
+        self._settles[number] = settle
+        attached = self._window.credits
+        is_ack = not delay_s and all(one.HasField("ack") for one in settle.settlements)
+        if is_ack and self._window.records == 1 and self._stream.attaches_settled:
+            self._stream.answers.acknowledged(has_unanswered=len(self._settles) > 1)
+        else:
+            self._stream.answers.interrupt()
+        if not is_ack or not all(
+            len(rounds) == 1 and partition in attached and attached[partition].state.is_pooled
+            for partition, rounds in plan.rounds.items()
+        ):
+            self._tasks.start(self._forward(number, plan, delay_s), name="settle")
+            return
+        self._link_acks[number] = plan
+        for partition, (only_round,) in plan.rounds.items():
+            ack = own.LinkAck(
+                partition=partition,
+                number=number,
+                request=only_round.request,
+                renews_credit=self._credit.renew(partition),
+            )
+            self._link_of(partition).send(ack=ack)
+
+    async def _forward(self, number: int, plan: SettlementPlan, delay_s: float = 0) -> None:
+        if delay_s:
+            await asyncio.sleep(delay_s)
+        await self._settling.forward(self._topic, plan, Deadline(_SETTLE_S_MAX))
+        self._settled(number, plan)
+
+    def _repeat_acks(self, numbers: list[int]) -> None:
+        """Forwards acknowledgements that a link has not answered. Repeating one is harmless."""
+        for number in numbers:
+            self._tasks.start(self._forward(number, self._link_acks.pop(number)), name="settle")
+
+    def _acked(self, result: own.LinkAckResult) -> None:
+        if (plan := self._link_acks.get(result.number)) is not None:
+            plan.record(result.partition, result.outcomes)
+            if not plan.rounds:
+                self._settled(result.number, self._link_acks.pop(result.number))
+
+    def _settled(self, number: int, plan: SettlementPlan) -> None:
+        settle_id = self._settles.pop(number).settle_id
+        self._stream.answers.add(pb.Settled(settle_id=settle_id, results=plan.results))
+        self._answered.set()
+
+    async def _close(self) -> None:
+        """Releases the records at once. A partition without a leader does so at the timeout."""
+        self._stream.close()
+        self._is_closing = True
+        self._credit.stop()
+        # Earlier settlements must take effect first. A session that is still being opened would
+        # survive the close, and withhold records from other consumers.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CLOSE_S_MAX):
+                while self._settles or any(map(_is_attaching, self._partitions.values())):
+                    await self._next_answer()
+        await self.close_everywhere()
+
+    async def close_everywhere(self) -> None:
+        """Ends the session in all partitions that have a leader, even after `run` has failed."""
+        await self._settling.close_session(
+            self._topic, list(self._partitions), self._consumer, _CLOSE_S_MAX
+        )
+
+    async def _next_answer(self) -> None:
+        self._answered.clear()
+        await self._answered.wait()
+
+    async def _forward_heartbeats(self) -> None:
+        """Forwards the consumer's own heartbeats, and never generates one."""
+        unrelayed: list[ServedPartition] = []
+        quiet_ticks = 0
+        while True:
+            if quiet_ticks >= _RELAY_TICKS and not self._link_acks:
+                await self._has_heartbeat.wait()
+            else:
+                sent_before = self._last_settle
+                await asyncio.sleep(_HEARTBEAT_S)
+                self._repeat_acks([number for number in self._link_acks if number <= sent_before])
+            if self._has_heartbeat.is_set():
+                self._has_heartbeat.clear()
+                for link in self._links.values():
+                    link.send(alive=own.ConsumerAlive())
+                unrelayed, quiet_ticks = list(self._partitions.values()), 0
+            elif (quiet_ticks := quiet_ticks + 1) > _RELAY_TICKS:
+                continue
+            # A link is found broken only after a while, so the last heartbeat may have been lost.
+            unrelayed = [served for served in unrelayed if not self._relay_heartbeat(served)]
+
+    def _relay_heartbeat(self, served: ServedPartition) -> bool:
+        """Relays a heartbeat unless the link reaches the leader, and returns whether it did."""
+        consumer, router, group_id = self._consumer, self._router, served.group_id
+        is_linked = served.is_answered and served.leadership == router.leadership(group_id)
+        if is_linked and router.reaches_leader(group_id):
+            return False
+        self._heartbeats.send(group_id, consumer.subscription_id, consumer.session_id)
+        self._leave_silent_leader(served)
+        return True
+
+    def _leave_silent_leader(self, served: ServedPartition) -> None:
+        """Ends the link to a replaced leader that is silent, and so cannot detach the consumer."""
+        former, current = served.leadership, self._router.leadership(served.group_id)
+        if former and current and former[0] != current[0] and not self._router.reaches(former[0]):
+            self._link_tasks[former[0]].cancel()
+
+    # --- the leaders -----------------------------------------------------------------------------
+
+    async def _start_credit(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_START_S_MAX):
+                while any(map(_is_attaching, self._partitions.values())):
+                    await self._next_answer()
+        if not self._is_closing:
+            self._credit.start()
+
+    async def _follow_growth(self) -> None:
+        async for topic, added in self._router.growths(self._topic):
+            self._topic = topic
+            if not self._follows_growth or self._is_closing:
+                continue
+            self._credit.add_partitions(added)
+            self._credit.pause(added, self._is_all_paused)
+            for partition in added:
+                served = self._partitions[partition] = self._new_partition(partition)
+                self._place(served)
+
+    def _new_partition(self, partition: int) -> ServedPartition:
+        lease_id = self._last_lease_ids.get(partition, 0)
+        return ServedPartition(partition, self._topic.group_ids[partition], lease_id)
+
+    def _place(self, served: ServedPartition) -> None:
+        self._tasks.start(self._attach(served), name=f"attach {served.partition}")
+
+    async def _attach(self, served: ServedPartition) -> None:
+        """Attaches the partition at its leader, as soon as it has one."""
+        loop = asyncio.get_running_loop()
+        lost_at = loop.time()
+        while True:
+            try:
+                leadership = await self._router.hold(served.group_id, Deadline(_LOST_S_MAX))
+                break
+            except RequestRefused as refused:
+                if refused.reason == "TOPIC_NOT_FOUND":
+                    self._stream.refuse(refused)
+                    return
+                self._report_error(served, refused)
+            if loop.time() - lost_at >= _LOST_S_MAX:
+                self._window.forget(served.partition)
+                self._credit.rebalance()
+        if self._is_closing:
+            return  # Attaching would open the session again.
+        served.leadership, served.is_answered = leadership, False
+        comes_back, served.was_attached = served.was_attached, True
+        self._link(leadership[0]).send(
+            attach=own.AttachPartition(
+                partition=served.partition,
+                group_id=served.group_id,
+                last_lease_id=served.lease_id,
+                comes_back=comes_back,
+                presence=self._presence_at(served),
+            )
+        )
+
+    def _link(self, node_id: int) -> NodeLink:
+        link = self._links.get(node_id)
+        if link is None:
+            stream = self._open_link(node_id)
+            link = NodeLink(node_id, stream, received=self._received, ended=self._link_ended)
+            self._links[node_id] = link
+            link.send(open=self._consumer)
+            task = self._tasks.start(link.run(), name=f"link to node {node_id}")
+            self._link_tasks[node_id] = task
+        return link
+
+    def _link_ended(self, link: NodeLink) -> None:
+        if self._has_ended:
+            return
+        for served in self._partitions.values():
+            if served.leadership is not None and served.leadership[0] == link.node_id:
+                self._leader_lost(served)
+        if self._links.get(link.node_id) is link:
+            del self._links[link.node_id]
+
+    def _leader_lost(self, served: ServedPartition) -> None:
+        """Attaches the partition again, because its leader has failed or was replaced."""
+        served.leadership = None
+        self._answered.set()
+        self._credit.leader_lost(served.partition)
+        acks = self._link_acks.items()
+        self._repeat_acks([number for number, plan in acks if served.partition in plan.rounds])
+        self._tasks.start(self._attach_again(served), name=f"pause {served.partition}")
+        self.on_change()
+
+    async def _attach_again(self, served: ServedPartition) -> None:
+        await asyncio.sleep(_ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
+        await self._attach(served)
+
+    async def _received(self, link: NodeLink, response: own.ConsumeLinkResponse) -> None:
+        kind = response.WhichOneof("response")
+        if kind is None:
+            return
+        event = getattr(response, kind)
+        served = self._partitions[event.partition]
+        if served.leadership is None or served.leadership[0] != link.node_id:
+            return  # It comes from a former leader.
+        if not served.is_answered:
+            served.is_answered = True
+            self._answered.set()
+        match kind:
+            case "delivery":
+                served.lease_id = event.lease_id
+                self._stream.answers.before_delivery()
+                self._stream.send(delivery=event)
+                await self._stream.until_deliveries_drain()
+            case "state":
+                self._report_recovery(served)
+                self.has_groups |= event.has_groups
+                self._credit.update(event)
+                self.on_change()
+            case "presence_result":
+                served.presence = event
+                self.on_change()
+            case "ack_result":
+                self._acked(event)
+            case "record_skipped":
+                self._stream.send(record_skipped=event)
+            case "detached":
+                self._detached(served, RequestRefused.from_error(event.error))
+
+    def _detached(self, served: ServedPartition, refused: RequestRefused) -> None:
+        if refused.reason in (
+            "SESSION_REPLACED",
+            "SESSION_EXPIRED",
+            "SUBSCRIPTION_NOT_FOUND",
+            "QUOTA",
+        ):
+            self._stream.refuse(refused)
+            return
+        if refused.reason == "NOT_LEADER" and served.leadership is not None:
+            self._router.lost(served.group_id, served.leadership)
+        else:
+            self._report_error(served, refused)
+        self._leader_lost(served)
+
+    def _link_of(self, partition: int) -> NodeLink:
+        leadership = self._partitions[partition].leadership
+        assert leadership is not None, f"partition {partition} is not attached"
+        return self._links[leadership[0]]
+
+    def _send_credit(self, allow: own.Allow) -> None:
+        self._link_of(allow.partition).send(allow=allow)
+
+    def _announce_spare_credit(self, partitions: frozenset[int]) -> None:
+        for link in self._links.values():
+            link.send(spare_credit=own.SpareCredit(partitions=partitions))
+
+    def _report_error(self, served: ServedPartition, refused: RequestRefused) -> None:
+        served.is_error_reported = True
+        self._stream.send_status(served.partition, refused.error)
+
+    def _report_recovery(self, served: ServedPartition) -> None:
+        if served.is_error_reported:
+            served.is_error_reported = False
+            self._stream.send_status(served.partition)
+
+
+def _is_attaching(served: ServedPartition) -> bool:
+    return served.leadership is not None and not served.is_answered
+
+
+def _is_whole_lease(settlement: pb.Settlement) -> bool:
+    return not (settlement.ranges or settlement.receipts or settlement.HasField("extend"))
+
+
+def _lease(settlement: pb.Settlement) -> tuple[int, int]:
+    return settlement.partition, settlement.lease_id

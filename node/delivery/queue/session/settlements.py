@@ -1,0 +1,332 @@
+"""Validates settlements on any node, and sends them to the leaders of their partitions.
+
+A settlement names its lease and is therefore idempotent, so it is repeated until some leader
+answers. There is one result for each range, in the order of the request.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from node.base.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest
+from node.base.records.steps import Steps, completed, in_turns
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.fan_out import ask_all
+from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.queue.receipts import without_receipts
+from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
+from node.partition.queues.turn import EXPIRE_NOW, SettlementOutcome
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.subscription_settings import check_lease
+from node.store.replica.local import LocalReplica
+from node.v1 import consume_pb2 as own
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1 import records_pb2
+
+SETTLEMENTS_MAX = 10_000
+_RESULTS_PER_STEP, _RESULT_US = 2_000, 5
+RANGES_MAX = 20_000  # A replica applies them without yielding, which takes it 40 ms.
+RETRY_DELAY_MS_MAX = 31_536_000_000
+DEAD_LETTER_HEADERS_MAX = 100
+_DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 << 10)
+
+_COLUMNS = ("settled", "returned", "given_up", "extended")
+
+
+@dataclass(slots=True)
+class _Round:
+    """Holds one request to a partition, and for each column the indexes of its results."""
+
+    partition: int
+    request: own.SettleRequest
+    places: dict[str, list[int]] = field(default_factory=partial(defaultdict, list))
+    named: set[int] = field(default_factory=set)  # leases
+    whole: set[int] = field(default_factory=set)  # leases that are settled without ranges
+
+    def in_order(self) -> list[int]:
+        """Returns the indexes in the order of the leader's outcomes."""
+        return [place for column in _COLUMNS for place in self.places.get(column, ())]
+
+    def must_end_before(self, settlement: pb.Settlement) -> bool:
+        """Returns whether the settlement needs a new round, and otherwise registers it. One without
+        ranges covers what earlier ones leave of its lease, but a round is applied by column."""
+        if settlement.HasField("extend"):
+            return False
+        lease_id, is_whole = settlement.lease_id, not settlement.ranges
+        if lease_id in (self.named if is_whole else self.whole):
+            return True
+        self.named.add(lease_id)
+        if is_whole:
+            self.whole.add(lease_id)
+        return False
+
+
+@dataclass(slots=True)
+class SettlementPlan:
+    """Holds the results of a request, and the rounds that each partition has yet to answer."""
+
+    results: list[pb.SettlementResult]
+    rounds: dict[int, list[_Round]]
+
+    def interrupt(self) -> None:
+        """Marks the releases as caused by the stop of this node."""
+        for rounds in self.rounds.values():
+            for one in rounds:
+                one.request.is_interrupted = True
+
+    def record(self, partition: int, outcomes: bytes) -> None:
+        """Takes the outcomes of the partition's next round."""
+        current = self.rounds[partition].pop(0)
+        if not self.rounds[partition]:
+            del self.rounds[partition]
+        for place, outcome in zip(current.in_order(), outcomes, strict=True):
+            self.results[place].outcome = outcome  # type: ignore[assignment]
+
+
+class SettlementForwarder:
+    """Forwards settlements to the partition leader and retries after a leader change."""
+
+    def __init__(self, router: PartitionRouter, dispatchers: DispatcherRegistry) -> None:
+        self._router = router
+        self._dispatchers = dispatchers
+        self._settle = router.offer(
+            "queue.settle",
+            own.SettleRequest,
+            own.SettleResponse,
+            self._settle_here,
+            changes=True,
+            relays=True,
+        )
+        self._close = router.offer(
+            "queue.close_session",
+            own.CloseSessionRequest,
+            own.CloseSessionResponse,
+            self._close_here,
+            changes=True,
+            relays=True,
+        )
+
+    async def settle(
+        self,
+        topic: Topic,
+        subscription_id: str,
+        settlements: Sequence[pb.Settlement],
+        deadline: Deadline,
+    ) -> list[pb.SettlementResult]:
+        """Returns a result for each range or receipt, or one for a settlement without any. Raises
+        RequestRefused, before anything is settled, if the request is malformed."""
+        try:
+            plan = await in_turns(_plan(self._router, topic, subscription_id, settlements))
+        except RequestRefused as refused:
+            if refused.reason != "PARTITION_NOT_FOUND":
+                raise
+            topic = await self._router.with_partition(topic, topic.partitions, deadline)
+            plan = await in_turns(_plan(self._router, topic, subscription_id, settlements))
+        await self.forward(topic, plan, deadline)
+        return plan.results
+
+    async def forward(self, topic: Topic, plan: SettlementPlan, deadline: Deadline) -> None:
+        """Completes the plan's results with outcomes or errors."""
+
+        async def ask(partition: int) -> None:
+            group_id, rounds = topic.group_ids[partition], plan.rounds[partition]
+            while rounds:
+                request = rounds[0].request
+                try:
+                    answer = await self._router.ask(group_id, self._settle, request, deadline)
+                except RequestRefused as refused:
+                    for place in (place for left in rounds for place in left.in_order()):
+                        plan.results[place].error.CopyFrom(refused.error)
+                    return
+                plan.record(partition, answer.outcomes)
+
+        await ask_all(
+            list(plan.rounds),
+            ask,
+            comes_last=lambda partition: self._router.lacks_leader(topic, partition),
+        )
+
+    async def close_session(
+        self, topic: Topic, partitions: Sequence[int], consumer: own.OpenConsumer, within_s: float
+    ) -> None:
+        """Closes the consumer's session in each partition whose leader answers in time."""
+        request = own.CloseSessionRequest(
+            subscription_id=consumer.subscription_id, session_id=consumer.session_id
+        )
+
+        async def close(partition: int) -> None:
+            group_id = self._router.group_id(topic, partition)
+            await self._router.ask(group_id, self._close, request, Deadline(within_s))
+
+        await ask_all(partitions, close)
+
+    async def _settle_here(
+        self, local: LocalReplica, request: own.SettleRequest
+    ) -> own.SettleResponse:
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        return own.SettleResponse(outcomes=await leader.settle(request))
+
+    async def _close_here(
+        self, local: LocalReplica, request: own.CloseSessionRequest
+    ) -> own.CloseSessionResponse:
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        return own.CloseSessionResponse(
+            was_open=await leader.sessions.closings.close(request.session_id)
+        )
+
+
+def plan_settlements(
+    router: PartitionRouter,
+    topic: Topic,
+    subscription_id: str,
+    settlements: Sequence[pb.Settlement],
+) -> SettlementPlan:
+    """Validates settlements and groups them by partition. Raises RequestRefused."""
+    return completed(_plan(router, topic, subscription_id, settlements))
+
+
+def _plan(
+    router: PartitionRouter,
+    topic: Topic,
+    subscription_id: str,
+    settlements: Sequence[pb.Settlement],
+) -> Steps[SettlementPlan]:
+    if not 1 <= len(settlements) <= SETTLEMENTS_MAX:
+        raise bad_request(
+            "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
+        )
+    ranges = sum([len(one.ranges) + len(one.receipts) for one in settlements])
+    if ranges > RANGES_MAX:
+        raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
+    results: list[pb.SettlementResult] = []
+    by_partition: dict[int, list[_Round]] = {}
+    yielded = 0
+    for number, settlement in enumerate(settlements):
+        name = f"settlements[{number}]"
+        parts: tuple[pb.Settlement, ...] = (settlement,)
+        if settlement.receipts:
+            parts = without_receipts(settlement, subscription_id, name)
+        for part in parts:
+            partition = part.partition
+            rounds = by_partition.get(partition)
+            if rounds is None:
+                router.group_id(topic, partition)  # raises RequestRefused
+                rounds = by_partition[partition] = []
+            if not rounds or rounds[-1].must_end_before(part):
+                request = own.SettleRequest(subscription_id=subscription_id)
+                rounds.append(_Round(partition, request))
+                rounds[-1].must_end_before(part)
+            _add(rounds[-1], part, name, results)
+            if len(results) - yielded >= _RESULTS_PER_STEP:
+                yield _RESULT_US * (len(results) - yielded)
+                yielded = len(results)
+    return SettlementPlan(results, by_partition)
+
+
+def _add(
+    current: _Round, settlement: pb.Settlement, name: str, results: list[pb.SettlementResult]
+) -> None:
+    """Adds a settlement to the columns of its partition's request."""
+    request, lease_id = current.request, settlement.lease_id
+    if lease_id > NUMBER_MAX:
+        raise bad_request(f"{name}.lease_id", f"{lease_id} is above 2^53-1")
+    action = settlement.WhichOneof("action")
+    column, more = _checked_action(settlement, action, name)
+    headers = _headers(settlement.dead_letter, name) if action == "dead_letter" else b""
+    has_ranges = settlement.ranges and action != "extend"  # an extension has a single result
+    for first, count in _ranges(settlement, name) if has_ranges else [(0, 0)]:
+        result = pb.SettlementResult(partition=current.partition, lease_id=lease_id)
+        if count:
+            result.range.first, result.range.last = first, first + count - 1
+        results.append(result)
+        if count > RECORDS_MAX:  # No lease is that large.
+            result.outcome = int(SettlementOutcome.NOT_FOUND)  # type: ignore[assignment]
+            continue
+        current.places[column].append(len(results) - 1)
+        match action:
+            case "ack":
+                request.settled.extend((lease_id, first, count))
+            case "dead_letter":
+                reason = settlement.dead_letter.reason
+                request.given_up.add(
+                    lease_id=lease_id, first=first, count=count, reason=reason, headers=headers
+                )
+            case "extend":
+                if settlement.extend.reclaim:
+                    request.reclaims.append(len(request.extended) // 2)
+                for run in _ranges(settlement, name):
+                    request.extended_ranges.extend((len(request.extended) // 2, *run))
+                request.extended.extend((lease_id, *more))
+            case _:
+                if reason := settlement.retry.reason:
+                    request.reasons.add(entry=len(request.returned) // 5, reason=reason)
+                if settlement.release.undelivered:
+                    request.undelivered.append(len(request.returned) // 5)
+                request.returned.extend((lease_id, first, count, *more))
+
+
+def _ranges(settlement: pb.Settlement, name: str) -> Iterator[tuple[int, int]]:
+    """Yields the first offset and the count of each range."""
+    for number, wanted in enumerate(settlement.ranges):
+        if not wanted.first <= wanted.last <= NUMBER_MAX:
+            raise bad_request(
+                f"{name}.ranges[{number}]", f"{wanted.first} to {wanted.last} is no range"
+            )
+        yield wanted.first, wanted.last - wanted.first + 1
+
+
+def _checked_action(
+    settlement: pb.Settlement, action: str | None, name: str
+) -> tuple[str, tuple[int, ...]]:
+    """Returns the action's column, and the values that follow the range there."""
+    match action:
+        case "ack":
+            return "settled", ()
+        case "release":
+            return "returned", (0, 0)
+        case "retry":
+            retry = settlement.retry
+            _check_reason(f"{name}.retry.reason", retry.reason)
+            if not retry.HasField("delay_ms"):
+                return "returned", (1, 0)
+            check_within(f"{name}.retry.delay_ms", retry.delay_ms, 0, RETRY_DELAY_MS_MAX)
+            return "returned", (1, retry.delay_ms + 1)
+        case "dead_letter":
+            letter = settlement.dead_letter
+            _check_reason(f"{name}.dead_letter.reason", letter.reason)
+            check_within(
+                f"{name}.dead_letter.headers", len(letter.headers), 0, DEAD_LETTER_HEADERS_MAX
+            )
+            return "given_up", ()
+        case "extend":
+            lease_ms = settlement.extend.lease_ms
+            if not lease_ms:
+                return "extended", (EXPIRE_NOW,)
+            check_lease(f"{name}.extend.lease_ms", lease_ms)
+            return "extended", (lease_ms,)
+    raise bad_request(f"{name}.action", "is required, or of a newer version than this node's")
+
+
+def _headers(letter: pb.DeadLetter, name: str) -> bytes:
+    """Validates headers like a producer's, since an unstorable dead letter blocks later ones."""
+    if not letter.headers:
+        return b""
+    record = records_pb2.Record(headers=letter.headers)
+    records = records_pb2.RecordList(records=[record])
+    batch = records_pb2.RecordBatch(record_count=1, records=records)
+    try:
+        ingest(batch.SerializeToString(), _DEAD_LETTER_LIMITS, has_producer=False)
+    except BatchRefused as refused:
+        raise bad_request(f"{name}.dead_letter.headers", refused.message) from refused
+    return record.SerializeToString()
+
+
+def _check_reason(name: str, reason: str) -> None:
+    size = len(reason.encode())
+    if size > DEAD_LETTER_REASON_BYTES_MAX:
+        raise bad_request(name, f"has {size} bytes, {DEAD_LETTER_REASON_BYTES_MAX} are allowed")

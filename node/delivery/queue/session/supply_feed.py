@@ -1,0 +1,178 @@
+"""Keeps each demand pool subscribed to the supply reports of its partitions' current leaders."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from cluster.api import Leadership
+from cluster.tasks import TaskGroup
+from node.delivery.queue.session.demand import DemandPool
+from node.delivery.queue.session.node_link import LinkStream, NodeLink
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.v1 import consume_pb2 as pb
+
+_CLAIM_S = 0.25  # then records that are still reported are offered to other waiters
+_LINGER_S = 1.0  # an unused pool is kept for the next long poll
+_LOOK_S = 1.0
+_RETRY_S = 0.05
+
+
+class DemandPools:
+    """Owns a pool for each subscription that has consumers or long polls on this node."""
+
+    def __init__(
+        self, router: PartitionRouter, open_link: Callable[[int], LinkStream], tasks: TaskGroup
+    ) -> None:
+        self._router = router
+        self._open_link = open_link
+        self._tasks = tasks
+        self._feeds: dict[str, _SupplyFeed] = {}
+        router.watch_leaders(self._leader_changed)
+
+    @contextmanager
+    def join(
+        self, topic: Topic, subscription_id: str, partitions: Sequence[int]
+    ) -> Iterator[DemandPool]:
+        feed = self._feeds.get(subscription_id)
+        if feed is None:
+            feed = _SupplyFeed(self._router, self._open_link, subscription_id)
+            self._tasks.start(
+                self._run(topic, subscription_id, feed), name=f"supply {subscription_id}"
+            )
+            self._feeds[subscription_id] = feed
+        feed.add(topic, partitions)
+        if not feed.users:
+            feed.changed.set()
+        feed.users += 1
+        try:
+            yield feed.pool
+        finally:
+            feed.users -= 1
+            if not feed.users:
+                feed.changed.set()
+
+    def may_skip_look(self, subscription_id: str, partitions: Sequence[int]) -> bool:
+        """Returns whether a new long poll can rely on reports that there are no records.
+
+        One poll per interval looks anyway, because reports leave out oversized records.
+        """
+        feed, now = self._feeds.get(subscription_id), asyncio.get_running_loop().time()
+        if feed is None or not feed.pool.is_drained(partitions):
+            return False
+        if now < feed.next_look_at:
+            return True
+        feed.next_look_at = now + _LOOK_S
+        return False
+
+    async def _run(self, topic: Topic, subscription_id: str, feed: _SupplyFeed) -> None:
+        async with TaskGroup("supply") as links:
+            links.start(feed.follow_growth(topic), name="growth")
+            try:
+                await feed.run(links)
+            finally:
+                del self._feeds[subscription_id]
+                links.cancel()
+
+    def _leader_changed(self, group_id: int) -> None:
+        for feed in self._feeds.values():
+            if group_id in feed.partitions:
+                feed.changed.set()
+
+
+class _SupplyFeed:
+    """Feeds one pool, over one link per leader node."""
+
+    def __init__(
+        self, router: PartitionRouter, open_link: Callable[[int], LinkStream], subscription_id: str
+    ) -> None:
+        self.pool = DemandPool(self._claimed)
+        self.partitions: dict[int, int] = {}  # by group
+        self.users = 0
+        self.next_look_at = 0.0  # loop time
+        self.changed = asyncio.Event()
+        self._router = router
+        self._open_link = open_link
+        self._subscription_id = subscription_id
+        self._watched: dict[int, Leadership] = {}  # by partition
+        self._links: dict[int, NodeLink] = {}  # by node
+        self._claim_timer: asyncio.TimerHandle | None = None
+
+    def add(self, topic: Topic, partitions: Sequence[int]) -> None:
+        for partition in partitions:
+            if topic.group_ids[partition] not in self.partitions:
+                self.partitions[topic.group_ids[partition]] = partition
+                self.changed.set()
+
+    async def follow_growth(self, topic: Topic) -> None:
+        """Watches every added partition, since a user may take one on without joining again."""
+        self.add(topic, range(topic.initial_partitions, topic.partitions))
+        async for grown, added in self._router.growths(topic):
+            self.add(grown, added)
+
+    async def run(self, links: TaskGroup) -> None:
+        """Returns when the pool has had no users for a while."""
+        try:
+            while True:
+                self.changed.clear()
+                for group_id, partition in self.partitions.items():
+                    self._watch(group_id, partition, links)
+                await asyncio.sleep(_RETRY_S)
+                try:
+                    async with asyncio.timeout(None if self.users else _LINGER_S):
+                        await self.changed.wait()
+                except TimeoutError:
+                    if not self.users:
+                        return
+        finally:
+            if self._claim_timer is not None:
+                self._claim_timer.cancel()
+
+    def _watch(self, group_id: int, partition: int, links: TaskGroup) -> None:
+        leadership = self._router.leadership(group_id)
+        if leadership == self._watched.get(partition):
+            return
+        self.pool.leader_lost(partition)
+        if leadership is None:
+            del self._watched[partition]
+            return
+        self._watched[partition] = leadership
+        node_id = leadership[0]
+        if node_id not in self._links:
+            link = self._links[node_id] = NodeLink(
+                node_id, self._open_link(node_id), received=self._received, ended=self._ended
+            )
+            link.send(open=pb.OpenConsumer(subscription_id=self._subscription_id))
+            links.start(link.run(), name=f"link to node {node_id}")
+        self._links[node_id].send(watch=pb.WatchSupply(partition=partition, group_id=group_id))
+
+    async def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:
+        if response.HasField("detached"):
+            self._lost(link, response.detached.partition)
+        elif response.HasField("supply") and self._leads(link, response.supply.partition):
+            self.pool.report(response.supply)
+
+    def _ended(self, link: NodeLink) -> None:
+        del self._links[link.node_id]
+        for partition in list(self._watched):
+            self._lost(link, partition)
+
+    def _leads(self, link: NodeLink, partition: int) -> bool:
+        return partition in self._watched and self._watched[partition][0] == link.node_id
+
+    def _lost(self, link: NodeLink, partition: int) -> None:
+        if self._leads(link, partition):
+            del self._watched[partition]
+            self.pool.leader_lost(partition)
+            if self.users:
+                self.changed.set()
+
+    def _claimed(self) -> None:
+        if self._claim_timer is None:
+            self._claim_timer = asyncio.get_running_loop().call_later(_CLAIM_S, self._expire_claims)
+
+    def _expire_claims(self) -> None:
+        self._claim_timer = None
+        self.pool.expire_claims()

@@ -1,0 +1,37 @@
+"""Adapts the stored settings of a queue to the state of the catalog."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from google.protobuf.message import DecodeError
+
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.topics.model import Subscription
+from node.store.metadata.topics.subscription_settings import QueueSettings, queue_settings
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.objects_pb2 import QueueDefinition
+
+_SQS_ATTRIBUTES = "sqs"
+
+
+def settings_in_force(catalog: TopicTables, row: Subscription) -> QueueSettings:
+    """Suspends the attempt limit of an SQS queue while its dead-letter queue does not exist.
+
+    SQS goes on delivering such messages. As dead letters they would pile up and stop the queue.
+    """
+    settings = queue_settings(row.settings)
+    target = settings.dead_letter_topic
+    if not target or catalog.topic_by_name(target if "/" in target else f"default/{target}"):
+        return settings
+    return replace(settings, failed_attempts_max=0) if _is_sqs_queue(catalog, row) else settings
+
+
+def _is_sqs_queue(catalog: TopicTables, row: Subscription) -> bool:
+    topic = catalog.topic(row.topic)
+    for stored in catalog.objects_of_topic(topic.topic_id) if topic is not None else ():
+        if stored.kind == QUEUE_KIND and stored.subscription_id == row.subscription_id:
+            with suppress(DecodeError):  # Only a restore can store an unchecked value.
+                return _SQS_ATTRIBUTES in QueueDefinition.FromString(stored.value).attributes
+    return False

@@ -1,0 +1,442 @@
+"""Keeps the records of a key, which form a message group, with one session.
+
+Waiting records are not indexed in advance. A consumer examines those that are next in its lane, and
+parks the ones whose group it may not take. They then leave the ready records and appear in the lane
+of the group's session, or in none while the group is blocked. When a group is freed, its parked
+records become ready again.
+
+Groups are identified by the CRC-32 of their key. Keys with the same checksum share a consumer.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import RECORD_US, ROW_US
+from node.delivery.queue.scheduling.policy import Invalidate
+from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.lane import Lane
+from node.delivery.selectors import closes_group
+from node.partition.offset_bits import lowest, offsets_of
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Row, Waiting
+from node.partition.queues.turn import RECLAIM_PREFIX
+from node.store.storage.record_index import RecordRow
+
+GROUPS_MAX = 100_000
+PARKED_BYTES_MAX = 32 << 20
+_EXAMINE_US = 30  # to find the next records of a consumer
+_ENTRY_BYTES = 200  # for one group's records in one row, besides their bits
+# Records beyond a consumer's credit are examined in steps that grow while it may take none.
+_AHEAD_MIN, _AHEAD_MAX = 32, 1_024
+# A lease begins one new group, and another for every so many that its session has already.
+_GROUPS_PER_NEW_ONE = 8
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """Describes a group that has a session, parked records, or a reason to wait.
+
+    `holds` counts the session's leases with records of the group, including planned ones. Without
+    any, the session keeps the group only if it `is_sticky`. Nobody receives further records while
+    it has `blocks`.
+    """
+
+    key: int
+    session: int = 0
+    is_sticky: bool = False
+    holds: int = 0
+    blocks: int = 0
+    parked: dict[int, int] = field(default_factory=dict)  # bits by row
+    shown_to: int = 0  # the session whose lane has the parked records
+
+
+@dataclass(slots=True)
+class _Claim:
+    """Holds the groups that the records of one row hold or block, each with its bits."""
+
+    bits: int
+    is_blocking: bool
+    groups: dict[Group, int]
+
+
+class MessageGroups:
+    """Derives the groups of a queue from its rows. See EligibilityPolicy.
+
+    `is_owner` says whether a session stands for a consumer, which can keep a group while it holds
+    none of its records. `selected` returns the mask of a session's selector for a row.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        reader: BatchReader,
+        available: AvailableRows,
+        invalidate: Invalidate,
+        *,
+        is_owner: Callable[[int], bool],
+        selected: Callable[[int, int], int],
+    ) -> None:
+        self.lanes: dict[int, Lane] = {}  # by session
+        self.parked: dict[int, int] = {}  # bits by row
+        self.parkings = 0  # This rises whenever records are parked.
+        self.is_held = False  # No group begins until older partitions are finished.
+        self._queue = queue
+        self._reader = reader
+        self._available = available
+        self._invalidate = invalidate
+        self._is_owner = is_owner
+        self._selected = selected
+        self._groups: dict[int, Group] = {}
+        self._of_session: dict[int, dict[Group, None]] = {}  # never empty
+        self._idle: OrderedDict[Group, None] = OrderedDict()  # only sticky, least recent first
+        self._parked_in: dict[int, dict[Group, None]] = {}  # by row
+        self._parked_bytes = 0
+        self._held: dict[int, _Claim] = {}  # by lease or prepared row
+        self._retries: dict[int, _Claim] = {}  # by waiting row that is not due
+        self._new_rows = deque(sorted((*queue.leases, *queue.prepared)))
+        self._inherited_below = queue.next_id
+        self._planned: list[Group] = []  # each with a hold for the latest turn
+        self._paused: list[Group] = []  # each with a block for the latest turn
+        self._oversized: list[Group] = []  # each with a block until another consumer comes
+        self._early: list[Group] = []  # each with a block until the partition is no longer held
+        self._changed: dict[Group, None] = {}
+        self._now_ms = 0
+        self._ahead = _AHEAD_MIN
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self._new_rows or self._changed)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no record of a group is leased."""
+        return not (self._held or self._new_rows or self._planned)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a consumer may come upon a record that it can neither take nor park."""
+        is_crowded = len(self._groups) - len(self._idle) >= GROUPS_MAX
+        return is_crowded or self._parked_bytes >= PARKED_BYTES_MAX
+
+    def find(self, key: int) -> Group | None:
+        return self._groups.get(key)
+
+    def count(self, session: int) -> int:
+        return len(self._of_session.get(session, ()))
+
+    # --- following the rows ----------------------------------------------------------------------
+
+    def set_time(self, now_ms: int) -> None:
+        self._now_ms = now_ms
+
+    def track_held(self, row_id: int) -> None:
+        """Notes a new row that does not wait. A lease has groups only if the leader planned so."""
+        queue = self._queue
+        if (lease := queue.leases.get(row_id)) is None:
+            is_relevant = row_id in queue.prepared
+        else:
+            session_id = queue.sessions[lease.session].session_id
+            is_relevant = bool(self._planned) or session_id.startswith(RECLAIM_PREFIX)
+        if is_relevant:
+            self._new_rows.append(row_id)
+
+    def track(self, row_id: int, row: Waiting | None) -> None:
+        if row is None:
+            for group in list(self._parked_in.get(row_id, ())):
+                self._unpark(group, row_id, group.parked[row_id])
+        is_retry = row is not None and row.history.delivery_count and row.due_at_ms > self._now_ms
+        if (claim := self._retries.get(row_id)) is not None:
+            self._reduce(self._retries, row_id, claim, row.bits if row and is_retry else 0)
+        elif is_retry:
+            self._new_rows.append(row_id)
+
+    def eligible(self, row_id: int, _row: Waiting, /) -> int:
+        return ~self.parked.get(row_id, 0)
+
+    def row_changed(self, row_id: int, gained: int) -> None:
+        """Shows parked records again that a rejected turn was to remove."""
+        if gained & self.parked.get(row_id, 0):
+            for group in self._parked_in[row_id]:
+                if group.shown_to:
+                    self._lane(group.shown_to).add(row_id, group.parked[row_id])
+
+    def reoffer_oversized(self) -> None:
+        self._unblock(self._oversized)
+
+    def advance(self, returning: Iterable[int]) -> bool:
+        """Catches up for one time slice, and returns whether records may be leased.
+
+        The `returning` leases may give records back in this turn, which later ones must not pass.
+        """
+        queue, budget = self._queue, self._reader.budget
+        has_time = budget.time_slice()
+        while self._new_rows:
+            if not has_time():
+                return False
+            self._index(self._new_rows[0])
+            self._new_rows.popleft()
+        budget.spend((len(self._held) + len(self._of_session)) // 8)
+        for row_id, claim in list(self._held.items()):
+            row = queue.held_row(row_id)
+            if row is None or row.bits != claim.bits:
+                self._reduce(self._held, row_id, claim, row.bits if row else 0)
+        for group in self._planned:
+            group.holds -= 1
+            self._changed[group] = None
+        self._planned.clear()
+        self._unblock(self._paused)
+        if not self.is_held:
+            self._unblock(self._early)
+        for lease_id in returning:
+            for group in self._held[lease_id].groups if lease_id in self._held else ():
+                self._block(group, self._paused)
+        for session, groups in self._of_session.items():
+            if not self._is_owner(session):
+                for group in groups:
+                    if group.is_sticky:
+                        group.is_sticky = False
+                        self._changed[group] = None
+        has_time = budget.time_slice()
+        while self._changed and has_time():
+            self._place(self._changed.popitem()[0])
+        return not self._changed
+
+    def _index(self, row_id: int) -> None:
+        queue = self._queue
+        row = queue.held_row(row_id) or queue.waiting.get(row_id)
+        if isinstance(row, Waiting) and (row.due_at_ms <= self._now_ms or row_id in self._retries):
+            return
+        if row is None or not (by_key := self._keys_of(row)):
+            return
+        groups = {self._group(key): bits for key, bits in by_key.items()}
+        # A transaction may abort, and a reclaimed record may belong to another session's group.
+        session = queue.leases[row_id].session if row_id in queue.leases else 0
+        is_blocking = not session or any(one.session not in (0, session) for one in groups)
+        for group, bits in groups.items():
+            if is_blocking:
+                group.blocks += 1
+            else:
+                group.holds += 1
+                self._assign(group, session)
+                if row_id < self._inherited_below:
+                    group.is_sticky = self._stays(session, row.base_offset + bits.bit_length() - 1)
+            self._changed[group] = None
+        claims = self._retries if isinstance(row, Waiting) else self._held
+        claims[row_id] = _Claim(row.bits, is_blocking, groups)
+
+    def _keys_of(self, row: Row) -> dict[int, int]:
+        by_key: dict[int, int] = {}
+        for stored, bits in self._reader.split(row.base_offset, row.bits):
+            if self._reader.has_keys(stored):
+                for key, share in self._by_key(stored, row.base_offset, bits).items():
+                    by_key[key] = by_key.get(key, 0) | share
+        return by_key
+
+    def _by_key(self, stored: RecordRow, base_offset: int, bits: int) -> dict[int, int]:
+        shift = base_offset - stored.base_offset
+        places, by_key = offsets_of(shift, bits), dict[int, int]()
+        for place, key in zip(places, self._reader.keys(stored, places), strict=True):
+            if key is not None:
+                by_key[key] = by_key.get(key, 0) | 1 << place - shift
+        self._reader.budget.spend(RECORD_US * len(places))
+        return by_key
+
+    def _reduce(self, claims: dict[int, _Claim], row_id: int, claim: _Claim, bits: int) -> None:
+        """Ends the claims of the groups that have none of these records."""
+        claim.bits = bits
+        self._reader.budget.spend(len(claim.groups) // 8)
+        for group in [one for one, own in claim.groups.items() if not own & bits]:
+            del claim.groups[group]
+            if claim.is_blocking:
+                group.blocks -= 1
+            else:
+                group.holds -= 1
+            self._changed[group] = None
+        if not claim.groups:
+            del claims[row_id]
+
+    def _block(self, group: Group, reason: list[Group]) -> None:
+        group.blocks += 1
+        reason.append(group)
+        self._changed[group] = None
+
+    def _unblock(self, reason: list[Group]) -> None:
+        for group in reason:
+            group.blocks -= 1
+            self._changed[group] = None
+        reason.clear()
+
+    # --- groups and their lanes ------------------------------------------------------------------
+
+    def _group(self, key: int) -> Group:
+        if (group := self._groups.get(key)) is not None:
+            self._idle.pop(group, None)
+            return group
+        if len(self._groups) >= GROUPS_MAX and self._idle:
+            oldest, _ = self._idle.popitem(last=False)
+            self._changed.pop(oldest, None)
+            self._assign(oldest, 0)
+            del self._groups[oldest.key]
+        group = self._groups[key] = Group(key)
+        return group
+
+    def _assign(self, group: Group, session: int) -> None:
+        if group.session == session:
+            return
+        if group.session:
+            self._show(group, 0)
+            del self._of_session[group.session][group]
+            if not self._of_session[group.session]:
+                del self._of_session[group.session]
+                self.lanes.pop(group.session, None)
+        group.session = session
+        if session:
+            self._of_session.setdefault(session, {})[group] = None
+
+    def _stays(self, session: int, offset: int) -> bool:
+        """Returns whether the session keeps the group whose latest leased record this is."""
+        if not self._is_owner(session):
+            return False
+        stored = self._reader.find(offset)
+        self._reader.budget.spend(ROW_US)
+        return not closes_group(self._reader.records(stored)[offset - stored.base_offset])
+
+    def _place(self, group: Group) -> None:
+        """Frees the group if nothing keeps it, and moves its parked records where they belong."""
+        self._reader.budget.spend(RECORD_US)
+        if not (group.holds or group.is_sticky):
+            self._assign(group, 0)
+        self._show(group, 0 if group.blocks else group.session)
+        if not (group.session or group.blocks):
+            for row_id, bits in list(group.parked.items()):
+                self._reader.budget.spend(RECORD_US)
+                self._unpark(group, row_id, bits)
+                self._invalidate(row_id)
+            self._changed.pop(group, None)
+            self._idle.pop(group, None)
+            del self._groups[group.key]
+        elif not (group.holds or group.blocks or group.parked):
+            self._idle[group] = None
+
+    def _show(self, group: Group, session: int) -> None:
+        if group.shown_to == session:
+            return
+        self._reader.budget.spend(RECORD_US * len(group.parked))
+        for row_id, bits in group.parked.items():
+            if group.shown_to:
+                self._lane(group.shown_to).discard(row_id, bits)
+            if session:
+                self._lane(session).add(row_id, bits)
+        group.shown_to = session
+
+    def _lane(self, session: int) -> Lane:
+        if (lane := self.lanes.get(session)) is None:
+            lane = self.lanes[session] = Lane(self._available, partial(self._selected, session))
+        return lane
+
+    def _park(self, group: Group, row_id: int, bits: int) -> None:
+        self._idle.pop(group, None)
+        self._show(group, 0 if group.blocks else group.session)
+        before = group.parked.get(row_id, 0)
+        group.parked[row_id] = before | bits
+        self._parked_bytes += _entry_bytes(before | bits) - _entry_bytes(before)
+        self._parked_in.setdefault(row_id, {})[group] = None
+        self.parked[row_id] = self.parked.get(row_id, 0) | bits
+        self.parkings += 1
+        if group.shown_to:
+            self._lane(group.shown_to).add(row_id, bits)
+
+    def _unpark(self, group: Group, row_id: int, bits: int) -> None:
+        before = group.parked.get(row_id, 0)
+        if not (bits := bits & before):
+            return
+        self._parked_bytes += _entry_bytes(before ^ bits) - _entry_bytes(before)
+        if group.shown_to:
+            self._lane(group.shown_to).discard(row_id, bits)
+        self.parked[row_id] ^= bits
+        if before != bits:
+            group.parked[row_id] = before ^ bits
+            return
+        del group.parked[row_id], self._parked_in[row_id][group]
+        self._changed[group] = None
+        if not self._parked_in[row_id]:
+            del self._parked_in[row_id], self.parked[row_id]
+
+    # --- leasing ---------------------------------------------------------------------------------
+
+    def examine(
+        self,
+        session: int,
+        stored: RecordRow,
+        row_id: int,
+        offered: int,
+        records_max: int,
+        *,
+        has_rivals: bool,
+    ) -> tuple[int, int]:
+        """Returns the first records that the session may take, and those that were parked instead.
+
+        With rivals it takes few new groups at a time, or the first large window would get them all.
+        """
+        if not self._reader.has_keys(stored):
+            return offered, 0
+        shift = self._available.rows[row_id].base_offset - stored.base_offset
+        places = offsets_of(shift, lowest(offered, records_max + self._ahead))
+        new_max = 1 + self.count(session) // _GROUPS_PER_NEW_ONE if has_rivals else records_max
+        new_max = min(new_max, GROUPS_MAX - len(self._groups) + len(self._idle))
+        can_park = self._parked_bytes < PARKED_BYTES_MAX
+        taken, new, refused = 0, set[int](), dict[Group, int]()
+        for place, key in zip(places, self._reader.keys(stored, places), strict=True):
+            group = None if key is None else self._groups.get(key)
+            if group is None and key is not None and self.is_held:
+                if self.is_full:
+                    break
+                self._block(group := self._group(key), self._early)
+            if group is not None and (group.blocks or group.session != session):
+                if not can_park:
+                    break
+                refused[group] = refused.get(group, 0) | 1 << place - shift
+                continue
+            if group is None and key is not None and key not in new:
+                if len(new) >= new_max:
+                    break
+                new.add(key)
+            taken |= 1 << place - shift
+            if not (records_max := records_max - 1):
+                break
+        for group, bits in refused.items():
+            self._park(group, row_id, bits)
+        self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
+        self._reader.budget.spend(_EXAMINE_US + RECORD_US * len(places) + ROW_US * len(refused))
+        return taken, sum(refused.values())
+
+    def leased(self, session: int, stored: RecordRow, row_id: int, row: Waiting, bits: int) -> None:
+        """Gives the session the groups of a lease that is being planned."""
+        if not self._reader.has_keys(stored):
+            return
+        by_key = self._by_key(stored, row.base_offset, bits)
+        for key, own in by_key.items():
+            group = self._group(key)
+            self._assign(group, session)
+            self._unpark(group, row_id, own)
+            group.holds += 1
+            self._planned.append(group)
+            group.is_sticky = self._stays(session, row.base_offset + own.bit_length() - 1)
+
+    def hold_up(self, stored: RecordRow, offset: int) -> bool:
+        """Blocks the group of a record that is too large for its consumer, if it has a group."""
+        (key,) = self._reader.keys(stored, [offset - stored.base_offset])
+        if key is None:
+            return False
+        self._block(group := self._group(key), self._oversized)
+        self._show(group, 0)
+        return True
+
+
+def _entry_bytes(bits: int) -> int:
+    return _ENTRY_BYTES + bits.bit_length() // 7 if bits else 0

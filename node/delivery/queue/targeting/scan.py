@@ -1,0 +1,168 @@
+"""Searches a queue's available records for those that match one selector."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import Selector, Values, compile_selector, compiling_us
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import ROW_US
+from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.lane import Head, Lane
+from node.partition.offset_bits import lowest, offsets_of
+from node.partition.queues.rows import Waiting, below
+from quorumq.v1.records_pb2 import Record
+
+_LOOK_AHEAD_RECORDS = 2_048
+_BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembering them.
+_RECORD_US = 3  # to decode a record
+_STEP_US = 1_000  # of evaluations, between two checks of the time
+
+NewRecord = tuple[int, int, Values]  # row, and the record's bit in it
+
+
+def records_from(
+    offset: int, available: AvailableRows, reader: BatchReader
+) -> list[NewRecord] | None:
+    """Prepares the few available records from this offset on for many scans. Returns None if they
+    are too large for one time slice."""
+    found, has_time = [], reader.budget.time_slice()
+    while offset < available.end:
+        end, row_ids = available.block_from(offset)
+        for row_id in row_ids:
+            row = available.rows[row_id]
+            bits = available.bits[row_id] & below(row, end) & ~below(row, offset)
+            for at in offsets_of(row.base_offset, bits):
+                if not has_time():
+                    return None
+                stored = reader.find(at)
+                record = reader.records(stored)[at - stored.base_offset]
+                values = selector_lookup(record, row.history.delivery_count + 1)
+                reader.budget.spend(_RECORD_US + values.take_spent_us())
+                found.append((row_id, 1 << at - row.base_offset, values))
+        reader.budget.spend(len(row_ids))
+        offset = end
+    return found
+
+
+class SelectorScan:
+    """Moves through the records in offset order, and remembers only those that match.
+
+    Every available record below `position` has been evaluated or is in `unexamined`. A record that
+    becomes available behind the position, such as a retry, is added there. `mask` hides records
+    from `matches` without forgetting them.
+
+    `consumers` and `callers` use the scan now, and somebody last did so at loop time `used_at`.
+    """
+
+    def __init__(self, text: str, available: AvailableRows, mask: Callable[[int], int]) -> None:
+        self.consumers: dict[AttachedConsumer, None] = {}
+        self.callers = 0
+        self.used_at = 0.0
+        self._text = text
+        self._selector: Selector | None = None
+        self._mask = mask
+        self.restart(available)
+
+    def restart(self, available: AvailableRows) -> None:
+        self.position = self.evaluations = 0
+        self.matches = Lane(available, self._mask)
+        self.unexamined = Lane(available)
+        self._available = available
+
+    def row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
+        if gained and (behind := gained & below(row, self.position)):
+            self.unexamined.add(row_id, behind)
+            if len(self.unexamined.bits) > _BEHIND_ROWS_MAX and row.history.delivery_count:
+                self.restart(self._available)
+        if row_id in self.matches.bits:
+            self.matches.queue(row_id)
+
+    @property
+    def is_complete(self) -> bool:
+        return self.position >= self._available.end and self.unexamined.head() is None
+
+    def is_certain(self, head: Head) -> bool:
+        """Returns whether no record that has yet to be evaluated comes before this one."""
+        if (unexamined := self.unexamined.head()) is not None and unexamined < head:
+            return False
+        position, priority = self.position, -head[0]
+        return position >= self._available.end or all(
+            end <= position for other, end in self._available.ends.items() if other > priority
+        )
+
+    @property
+    def has_match(self) -> bool:
+        """Whether the next record is known."""
+        return (head := self.matches.head()) is not None and self.is_certain(head)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the scan is incomplete and has less than its consumers could soon take."""
+        if self.is_complete:
+            return False
+        if self.unexamined.head() is not None or not self.has_match:
+            return True
+        return not self.matches.has_many_rows and self.matches.count() < _LOOK_AHEAD_RECORDS
+
+    def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
+        """Evaluates `records_from` the position for one step, and leaves the others unexamined.
+        Returns the rows in which it has found matches."""
+        selects, found, spent_us = self._compiled(reader).selects, [], 0
+        self.position = self._available.end
+        for row_id, bit, values in records:
+            if spent_us >= _STEP_US:
+                self.unexamined.add(row_id, bit)
+            elif selects(values):
+                self.matches.add(row_id, bit)
+                found.append(row_id)
+            spent_us += values.take_spent_us()
+        reader.budget.spend(spent_us)
+        return found
+
+    def step(self, reader: BatchReader) -> Iterator[int]:
+        """Works for about a millisecond, and yields the rows in which it has found matches."""
+        available, budget = self._available, reader.budget
+        if (head := self.unexamined.head()) is None:
+            end, row_ids = available.block_from(self.position)
+            for row_id in row_ids:
+                row = available.rows[row_id]
+                self.unexamined.add(row_id, below(row, end) & ~below(row, self.position))
+                budget.spend(ROW_US)
+            self.position = end
+            budget.spend(ROW_US)
+            return
+        row_id, selects = head[2], self._compiled(reader).selects
+        row, until_us = available.rows[row_id], budget.spent_us + _STEP_US
+        examined = found = 0
+        offered = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
+        for place, record in _records_of(row, offered, reader):
+            values = selector_lookup(record, row.history.delivery_count + 1)
+            if selects(values):
+                found |= 1 << place
+            examined |= 1 << place
+            budget.spend(_RECORD_US + values.spent_us)
+            if budget.spent_us >= until_us:
+                break
+        self.evaluations += examined.bit_count()
+        self.unexamined.discard(row_id, examined)
+        if found:
+            self.matches.add(row_id, found)
+            yield row_id
+
+    def _compiled(self, reader: BatchReader) -> Selector:
+        """Compiles within the budget, because all consumers reach a new leader at once."""
+        if self._selector is None:
+            self._selector = compile_selector(self._text)
+            reader.budget.spend(compiling_us(self._text))
+        return self._selector
+
+
+def _records_of(row: Waiting, bits: int, reader: BatchReader) -> Iterator[tuple[int, Record]]:
+    """Yields records with their places in the row."""
+    for stored, share in reader.split(row.base_offset, bits):
+        records, shift = reader.records(stored), row.base_offset - stored.base_offset
+        for place in offsets_of(0, share):
+            yield place, records[place + shift]

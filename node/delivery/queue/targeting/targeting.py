@@ -1,0 +1,416 @@
+"""Chooses records for the consumers of a queue that has selectors or message groups.
+
+available records ─► SelectorScan ─► matches ─┐
+        │                                     ├─► MessageGroups.examine ─► lease
+        └─► ready records ────────────────────┤            │
+                          a session's lane ───┘ ◄── park ──┘
+
+A queue with neither never builds any of this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from heapq import heapify, heappop, heappush
+
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.budget import ROW_US
+from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
+from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.groups import MessageGroups
+from node.delivery.queue.targeting.lane import Head, Lane
+from node.delivery.queue.targeting.scan import SelectorScan, records_from
+from node.log.read.request import ReceiveLimits
+from node.partition.offset_bits import first_bit, lowest, run_bits
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting, below
+from node.store.storage.record_index import RecordRow
+
+SELECTORS_MAX = 1_024
+_SHARED_OFFSETS_MAX = 64
+# Pulls and short-lived consumers come back, so an unused scan goes on and is then kept a while.
+_RUNS_ON_S, _KEPT_S = 5.0, 60.0
+# Selectors for one reply never come back, so only a few scans are kept, and no short ones.
+_KEPT_MAX, _KEPT_EVALUATIONS_MIN = 64, 1_000
+
+_ScanKey = tuple[str, ReceiveLimits]
+
+
+class Targeting:
+    """Owns the scans and the message groups of one queue, and leases from their lanes.
+
+    Consumers with a selector are in no rank of the ConsumerSelector, so nothing else leases to
+    them. `has_offer` of a consumer says that records wait in its lanes, which no supply report
+    shows. `is_owner` is explained by MessageGroups.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        reader: BatchReader,
+        backlog: BacklogIndex,
+        *,
+        has_groups: bool,
+        is_owner: Callable[[int], bool],
+    ) -> None:
+        self.scans: dict[_ScanKey, SelectorScan] = {}
+        self.groups: MessageGroups | None = None
+        self.is_searching = False  # The latest turn ran out of time before it had seen all records.
+        self._queue = queue
+        self._reader = reader
+        self._has_groups = has_groups
+        self._is_owner = is_owner
+        self._consumers: dict[int, AttachedConsumer] = {}  # by session
+        self._scan_of: dict[int, SelectorScan] = {}  # by session
+        self._offered: dict[AttachedConsumer, None] = {}
+        self._running: list[SelectorScan] = []  # in this turn
+        self._steps = 0
+        self._has_seen_keys = False
+        self._scanned_at: float | None = None  # None while no scan needs the available records
+        self.follow(backlog)
+
+    def follow(self, backlog: BacklogIndex) -> None:
+        """Begins again with a new index."""
+        self._backlog = backlog
+        self._searched_to = 0  # where the available records ended in the latest search
+        self._available = available = AvailableRows(self._row_changed)
+        self._common = Lane(available, backlog.ready.bits_of)  # only with groups
+        for scan in self.scans.values():
+            scan.restart(available)
+        if self._has_groups:
+            self.groups = MessageGroups(
+                self._queue,
+                self._reader,
+                available,
+                backlog.invalidate,
+                is_owner=self._is_owner,
+                selected=self._selected,
+            )
+        if self.is_in_use:
+            backlog.publish_to(available, self.groups)
+
+    @property
+    def is_in_use(self) -> bool:
+        return self._has_groups or self._scanned_at is not None
+
+    @property
+    def is_selecting(self) -> bool:
+        """Whether a selector needs to see all records, which must therefore be classified."""
+        return bool(self._running or self._scan_of)
+
+    @property
+    def has_callers(self) -> bool:
+        return any(scan.callers for scan in self.scans.values())
+
+    @property
+    def needs_turns(self) -> bool:
+        """Whether any change of the queue may give a particular consumer something to do."""
+        return self.is_selecting or (self.groups is not None and bool(self.groups.parked))
+
+    # --- consumers -------------------------------------------------------------------------------
+
+    def refusal(self, selector: str, limits: ReceiveLimits) -> RequestRefused | None:
+        """Returns an error if there is no room for this selector, after trying to make some."""
+        if (selector, limits) in self.scans or len(self.scans) < SELECTORS_MAX:
+            return None
+        for key, scan in self.scans.items():
+            if not (scan.consumers or scan.callers):
+                del self.scans[key]
+                return None
+        text = f"the queue's consumers already have {SELECTORS_MAX} different selectors"
+        return RequestRefused("QUOTA", text, limit=("queue_selectors", SELECTORS_MAX))
+
+    def add(self, consumer: AttachedConsumer) -> None:
+        """Takes a consumer whose selector was not refused. Its session need not be open yet."""
+        if consumer.selector:
+            self._scan(consumer.selector, consumer.limits).consumers[consumer] = None
+
+    def bind(self, consumer: AttachedConsumer) -> None:
+        """Notes that the consumer's session is open."""
+        if consumer.selector:
+            self._scan_of[consumer.number] = self.scans[consumer.selector, consumer.limits]
+        if self.groups is not None:
+            self._consumers[consumer.number] = consumer
+            if self._has_seen_keys:
+                consumer.note_groups()
+            if (lane := self.groups.lanes.get(consumer.number)) is not None:
+                for row_id in list(lane.bits):  # It may have come back with another selector.
+                    lane.queue(row_id)
+
+    def remove(self, consumer: AttachedConsumer) -> None:
+        scan = self.scans.get((consumer.selector, consumer.limits)) if consumer.selector else None
+        if scan is not None and consumer in scan.consumers:
+            del scan.consumers[consumer]
+            scan.used_at = asyncio.get_running_loop().time()
+            self._scan_of.pop(consumer.number, None)
+        if self._consumers.get(consumer.number) is consumer:
+            del self._consumers[consumer.number]
+        self._offered.pop(consumer, None)
+
+    @contextmanager
+    def searching(self, selector: str, limits: ReceiveLimits) -> Iterator[SelectorScan]:
+        """Runs a scan for a pull that has no session yet. Raises RequestRefused."""
+        if (refusal := self.refusal(selector, limits)) is not None:
+            raise refusal
+        scan = self._scan(selector, limits)
+        scan.callers += 1
+        try:
+            yield scan
+        finally:
+            scan.callers -= 1
+            scan.used_at = asyncio.get_running_loop().time()
+
+    def _scan(self, selector: str, limits: ReceiveLimits) -> SelectorScan:
+        if (scan := self.scans.get((selector, limits))) is None:
+            scan = SelectorScan(selector, self._available, self._unparked)
+            self.scans[selector, limits] = scan
+            self._scanned_at = asyncio.get_running_loop().time()
+            self._backlog.publish_to(self._available, self.groups)
+        return scan
+
+    def _unparked(self, row_id: int) -> int:
+        return -1 if self.groups is None else ~self.groups.parked.get(row_id, 0)
+
+    def _selected(self, session: int, row_id: int) -> int:
+        scan = self._scan_of.get(session)
+        return -1 if scan is None else scan.matches.bits.get(row_id, 0)
+
+    def _row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
+        self._reader.budget.spend(len(self.scans) // 2)
+        first = row.base_offset + first_bit(gained) if gained else sys.maxsize
+        for scan in self.scans.values():
+            if first < scan.position or row_id in scan.matches.bits:
+                scan.row_changed(row_id, row, gained)
+        if self.groups is not None:
+            self._common.add(row_id, gained)
+            self.groups.row_changed(row_id, gained)
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def begin_turn(self) -> None:
+        """Finds the scans that run, and forgets those that nobody has used for long."""
+        self.is_searching = False
+        if self._scanned_at is None:
+            return
+        now, self._running, kept = asyncio.get_running_loop().time(), [], 0
+        self._reader.budget.spend(len(self.scans))
+        for key, scan in list(reversed(self.scans.items())):
+            if scan.consumers or scan.callers:
+                self._running.append(scan)
+                self._scanned_at = now
+                continue
+            is_worth_keeping = scan.evaluations >= _KEPT_EVALUATIONS_MIN and kept < _KEPT_MAX
+            if not is_worth_keeping or now >= scan.used_at + _KEPT_S:
+                del self.scans[key]
+                continue
+            kept += 1
+            if now < scan.used_at + _RUNS_ON_S and scan.has_work:
+                self._running.append(scan)
+        if self.is_selecting:
+            self._backlog.classifier.require(self._reader.store.machine.stable_offset)
+        elif not (self.scans or self._has_groups) and now >= self._scanned_at + _KEPT_S:
+            self._scanned_at = None
+            self._backlog.publish_to(None, None)
+            self.follow(self._backlog)
+
+    def search(self) -> None:
+        """Advances the scans for one time slice, in turns."""
+        has_time, reader, end = self._reader.budget.time_slice(), self._reader, self._available.end
+        start, self._searched_to = self._searched_to, end
+        # Most scans are at the end, and share the few records that have come since the last turn.
+        if 0 < end - start <= _SHARED_OFFSETS_MAX and len(self._running) > 1:
+            records = records_from(start, self._available, reader)
+            for scan in self._running:
+                if records is not None and scan.position == start and has_time():
+                    self._announce(scan, scan.catch_up(records, reader))
+            has_time = reader.budget.time_slice()
+        busy = deque(scan for scan in self._running if scan.has_work)
+        busy.rotate(-self._steps)
+        while busy and has_time():
+            scan, self._steps = busy.popleft(), self._steps + 1
+            self._announce(scan, scan.step(reader))
+            if scan.has_work:
+                busy.append(scan)
+        self.is_searching = bool(busy)
+
+    def _announce(self, scan: SelectorScan, row_ids: Iterable[int]) -> None:
+        """Reveals new matches that are parked for the scan's consumers."""
+        for row_id in row_ids:
+            if self.groups is not None and row_id in self.groups.parked:
+                for consumer in scan.consumers:
+                    if (lane := self.groups.lanes.get(consumer.number)) is not None:
+                        lane.queue(row_id)
+
+    def lease(self, leases: LeaseBuilder, lease_ready: Callable[[], bool]) -> bool:
+        """Serves the consumers by priority and in turns. Returns whether it has parked records,
+        which their own consumers may take in another turn.
+
+        `lease_ready` serves the selector's current consumer in a queue without groups, and returns
+        whether it may be called again.
+        """
+        selector, groups, ready = leases.consumers, self.groups, self._backlog.ready
+        has_time, shares = self._reader.budget.time_slice(), dict[SelectorScan, int]()
+        parkings = 0 if groups is None else groups.parkings
+        priority_min = selector.priority_min if ready else 0
+        turns = [
+            (-one.priority, one.served_at, one.number, one)
+            for one in self._candidates()
+            if one.is_active and one.records_left > 0 and one.priority >= priority_min
+        ]
+        heapify(turns)
+        serves_others = True
+        while leases.capacity > 0 and not leases.is_full:
+            other = selector.current if serves_others and ready and selector else None
+            if other is None and not turns:
+                break
+            if not has_time():
+                self.is_searching = True
+                return False
+            if other is None or (turns and turns[0][:2] <= (-other.priority, other.served_at)):
+                one = heappop(turns)[-1]
+                if one.is_active and one.records_left > 0 and self._serve(one, leases, shares):
+                    heappush(turns, (-one.priority, one.served_at, one.number, one))
+            elif groups is None:
+                before = len(leases.taken)
+                serves_others = lease_ready()
+                for taken in leases.taken[before:]:
+                    self._available.take(taken.source, taken.bits)
+            else:
+                serves_others = self._serve(other, leases, shares)
+        return groups is not None and groups.parkings != parkings
+
+    def end_turn(self, *, is_partial: bool, has_capacity: bool) -> None:
+        """Tells the consumers whether records wait for them. A pull also waits for its scan."""
+        offered = dict.fromkeys(
+            one for one in self._candidates() if has_capacity and self._next(one) is not None
+        )
+        for scan in self._running:
+            for consumer in scan.consumers:
+                if not consumer.is_pooled and has_capacity and (is_partial or scan.has_work):
+                    offered[consumer] = None
+        for consumer in self._offered | offered:
+            consumer.has_offer = consumer in offered
+            consumer.credit_changed(consumer)
+        self._offered = offered
+
+    def is_exhausted(self, scan: SelectorScan) -> bool:
+        """Returns whether the scan has seen all records that there are now."""
+        is_classified = self._queue.cursor >= self._reader.store.machine.stable_offset
+        return scan.is_complete and is_classified and not self._backlog.has_work
+
+    def _candidates(self) -> dict[AttachedConsumer, None]:
+        """Returns the consumers that have lanes of their own with records."""
+        found: dict[AttachedConsumer, None] = {}
+        for scan in self._running:
+            if scan.matches.bits and scan.matches.head() is not None:
+                found.update((one, None) for one in scan.consumers if one.number)
+        if (groups := self.groups) is not None:
+            self._reader.budget.spend(len(groups.lanes))
+            if groups.is_full:  # Only its owner can get past the first ready record.
+                return dict.fromkeys(self._consumers.values())
+            for session, lane in groups.lanes.items():
+                if session in self._consumers and lane.head() is not None:
+                    found[self._consumers[session]] = None
+        return found
+
+    def _lanes(self, consumer: AttachedConsumer) -> list[Lane]:
+        scan = self._scan_of.get(consumer.number)
+        lanes = [self._common if scan is None else scan.matches]
+        if self.groups is not None and consumer.number in self.groups.lanes:
+            lanes.append(self.groups.lanes[consumer.number])
+        return lanes
+
+    def _next(self, consumer: AttachedConsumer) -> Head | None:
+        head = min(filter(None, (lane.head() for lane in self._lanes(consumer))), default=None)
+        scan = self._scan_of.get(consumer.number)
+        return head if head is None or scan is None or scan.is_certain(head) else None
+
+    def _serve(
+        self, consumer: AttachedConsumer, leases: LeaseBuilder, shares: dict[SelectorScan, int]
+    ) -> bool:
+        """Leases or sets aside the consumer's next records. Returns False if it cannot."""
+        self._reader.budget.spend(ROW_US)
+        if (head := self._next(consumer)) is None:
+            return False
+        backlog, groups, scan = self._backlog, self.groups, self._scan_of.get(consumer.number)
+        row_id = head[2]
+        row, stored = self._available.rows[row_id], self._reader.find(head[1])
+        if not backlog.expiry.eligible(row_id, row):
+            return False  # The expiry's timers are behind, and ask for another turn.
+        if groups is not None and not self._has_seen_keys and self._reader.has_keys(stored):
+            self._has_seen_keys = True
+            for one in self._consumers.values():
+                one.note_groups()
+            return True
+        offered = self._offer(consumer, head, row) & run_bits(
+            0, stored.next_offset - row.base_offset
+        )
+        if scan is not None and len(scan.consumers) > 1:
+            if scan not in shares:
+                weight = sum(one.weight for one in scan.consumers if one.records_left > 0)
+                shares[scan] = max(1, -(-scan.matches.count() // weight))
+            offered = lowest(offered, shares[scan] * consumer.weight)
+        if groups is not None:
+            offered, parked = groups.examine(
+                consumer.number,
+                stored,
+                row_id,
+                offered,
+                consumer.records_left,
+                has_rivals=len(self._consumers) > 1,
+            )
+            backlog.ready.withhold(row_id, parked)
+            if not offered:
+                return bool(parked)
+        if leased := leases.lease_to(consumer, stored, row_id, row, offered):
+            if groups is not None:
+                groups.leased(consumer.number, stored, row_id, row, leased)
+            backlog.withhold(row_id, leased)
+        else:
+            self._set_aside(consumer, leases, stored, row_id, first_bit(offered))
+        return True
+
+    def _offer(self, consumer: AttachedConsumer, head: Head, row: Waiting) -> int:
+        """Returns the records of the head's row that come before those of all other rows."""
+        lanes, row_id, bits = self._lanes(consumer), head[2], 0
+        for lane in lanes:
+            bits |= lane.visible(row_id)
+        bounds = [lane.head_besides(row_id) for lane in lanes]
+        if (scan := self._scan_of.get(consumer.number)) is not None:
+            bounds.append(scan.unexamined.head())
+        for bound in bounds:
+            if bound is not None and bound[0] == head[0] and bound[1] > head[1]:
+                bits &= below(row, bound[1])
+        return bits
+
+    def _set_aside(
+        self,
+        consumer: AttachedConsumer,
+        leases: LeaseBuilder,
+        stored: RecordRow,
+        row_id: int,
+        place: int,
+    ) -> None:
+        """Deals with a record that is too large for the consumer."""
+        row, backlog = self._available.rows[row_id], self._backlog
+        scan = self._scan_of.get(consumer.number)
+        is_held_up = self.groups is not None and self.groups.hold_up(
+            stored, row.base_offset + place
+        )
+        if is_held_up or scan is not None:
+            consumer.skip(row.base_offset + place)
+            leases.count += 1
+            if scan is not None and not is_held_up:
+                scan.matches.discard(row_id, 1 << place)
+        elif leases.lease_waiting(stored, row_id, row, 1 << place):
+            backlog.withhold(row_id, 1 << place)
+        else:
+            backlog.oversized.add(row_id, place, leases.consumers)
+            backlog.ready.withhold(row_id, 1 << place)

@@ -1,0 +1,236 @@
+"""Answers the requests for consumer groups on the leader of their partition."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.tasks import TaskGroup
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.leader.lifetime import abandoned
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.redis_groups.forcing import drop_uncovered
+from node.delivery.redis_groups.proposer import StepProposer
+from node.delivery.redis_groups.reports import group_info, pending_page
+from node.delivery.redis_groups.wakeups import Wakeups, claimable_in_ms, ready_entries
+from node.delivery.redis_groups.window import WINDOW_BATCHES, needs_scheduler
+from node.log.redis_streams import index
+from node.log.redis_streams.pages import page_at
+from node.partition.commands import QUEUE_ROWS_MAX, SESSIONS_MAX
+from node.partition.redis_groups.group import PENDING_MAX
+from node.partition.redis_groups.ids import id_message, id_of
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import PartitionStore
+from node.v1 import pending_pb2 as pb
+
+_Step = pb.GroupStep
+_READS = (_Step.KIND_READ_NEW, _Step.KIND_READ_HISTORY, _Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
+_FORCING = (_Step.KIND_CLAIM, _Step.KIND_NACK)
+_PLANS_MAX = 8
+_SEEN_LOGGED_MS = 10_000  # A read that finds nothing is logged this often for each consumer.
+_LIMITS = {
+    "consumers_per_group": (SESSIONS_MAX, "consumers, and each of them has pending entries"),
+    "pending_entries_per_group": (PENDING_MAX, "pending entries; acknowledge some"),
+    "rows_per_queue": (QUEUE_ROWS_MAX, "rows of waiting records"),
+}
+
+
+@dataclass(slots=True)
+class _Memory:
+    """Holds what a queue's leader knows beyond the log."""
+
+    seen_at_ms: dict[bytes, int] = field(default_factory=dict)  # of empty reads, by consumer
+    # These exist only while they are in use, because they refer to the queue's leader.
+    proposer: StepProposer | None = None
+    wakeups: Wakeups | None = None
+
+
+class GroupOperations:
+    """Offers operations that are safe to repeat. Their requests name a subscription by its id."""
+
+    def __init__(self, router: PartitionRouter, find: FindQueue, tasks: TaskGroup) -> None:
+        self._router = router
+        self._find = find
+        self._tasks = tasks
+        self._memories: WeakKeyDictionary[QueueLeader, _Memory] = WeakKeyDictionary()
+        offer = router.offer
+        self.step = offer("pending.step", pb.StepRequest, pb.StepResponse, self._step, changes=True)
+        self.bodies = offer("pending.bodies", pb.EntryColumns, pb.EntryBodies, self._bodies)
+        self.wait = offer("pending.wait", pb.GroupWaitRequest, pb.GroupWaitResponse, self._wait)
+        self.query = offer("pending.query", pb.PendingQuery, pb.PendingPage, self._query)
+        self.info = offer("pending.info", pb.GroupInfoRequest, pb.GroupInfoResponse, self._info)
+        self.locate = offer("pending.locate", pb.GroupStep, pb.GroupStep, self._locate)
+        self.connected = offer("pending.connected", pb.ConnectedConsumers, Empty, self._connected)
+
+    async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        if local.store.machine.queues.get(subscription_id) is None:
+            await local.group.read_index()  # A deposed leader may have missed its creation.
+        return self._known_leader(local, subscription_id)
+
+    def _known_leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
+        try:
+            return self._find(local.group_id, subscription_id)[1]
+        except RequestRefused as refused:
+            if refused.reason != "NO_LEADER":
+                raise
+            raise LeaderNotReady(refused.error.message) from refused
+
+    def _memory(self, leader: QueueLeader) -> _Memory:
+        if (memory := self._memories.get(leader)) is None:
+            memory = self._memories[leader] = _Memory()
+        return memory
+
+    async def _step(self, local: LocalReplica, request: pb.StepRequest) -> pb.StepResponse:
+        leader, step = await self._leader(local, request.subscription_id), request.step
+        if step.kind == _Step.KIND_READ_NEW:
+            await _admit_reader(local, leader)
+        if step.force and step.entries.ms and step.kind in _FORCING:
+            if (row := self._router.catalog.subscription_by_id(request.subscription_id)) is None:
+                raise LeaderNotReady("this node does not know the subscription")
+            await drop_uncovered(leader, row, request)
+        for _ in range(_PLANS_MAX):
+            if not (result := await self._submit(local, leader, step)).is_postponed:
+                break
+            if step.kind != _Step.KIND_READ_NEW:
+                raise LeaderNotReady("a transaction is acknowledging one of the entries")
+        else:
+            raise LeaderNotReady("the next entries are not ready for delivery")
+        if result.limit:
+            value, what = _LIMITS[result.limit]
+            text = f"the group has {value} {what}"
+            raise RequestRefused("QUOTA", text, retriable=False, limit=(result.limit, value))
+        if result.is_late:
+            raise RequestRefused("OUTCOME_UNKNOWN", "the command arrived too late")
+        if step.kind in _READS and not step.just_id:
+            offsets = result.entries.offsets
+            is_cut = (
+                step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
+            )
+            has_more = is_cut and ready_entries(leader) > 0
+            bodies = _read(local.store, offsets)
+            return pb.StepResponse(result=result, bodies=bodies, has_more=has_more)
+        return pb.StepResponse(result=result)
+
+    def _submit(
+        self, local: LocalReplica, leader: QueueLeader, step: pb.GroupStep
+    ) -> asyncio.Future[pb.StepResult]:
+        memory = self._memory(leader)
+        if memory.proposer is not None:
+            return memory.proposer.add(step)
+
+        def on_delivered(count: int) -> None:
+            if memory.wakeups is not None:
+                memory.wakeups.delivered(count)
+
+        async def run() -> None:
+            try:
+                await proposer.run()
+            finally:
+                memory.proposer = None
+
+        proposer = memory.proposer = StepProposer(self._router, local, leader, on_delivered)
+        result = proposer.add(step)
+        self._tasks.start(run(), name=f"group-steps-{local.group_id}")
+        return result
+
+    async def _bodies(self, local: LocalReplica, request: pb.EntryColumns) -> pb.EntryBodies:
+        return _read(local.store, request.offsets)
+
+    async def _wait(
+        self, local: LocalReplica, request: pb.GroupWaitRequest
+    ) -> pb.GroupWaitResponse:
+        leader = await self._leader(local, request.subscription_id)
+        await _admit_reader(local, leader)
+        memory = self._memory(leader)
+        if request.HasField("consumer"):
+            if not self._needs_step(leader, request):
+                await local.group.read_index()
+            return pb.GroupWaitResponse(should_read=self._needs_step(leader, request))
+        if (wakeups := memory.wakeups) is None:
+            wakeups = memory.wakeups = Wakeups(leader)
+        try:
+            return pb.GroupWaitResponse(should_read=await wakeups.wait(request))
+        finally:
+            if not wakeups:
+                memory.wakeups = None
+
+    def _needs_step(self, leader: QueueLeader, request: pb.GroupWaitRequest) -> bool:
+        """Returns False if the read would find nothing, and notes its time instead of the log."""
+        group, now_ms = leader.queue.group, leader.reader.store.stamp().wall_time_ms
+        consumer = None if group is None else group.consumers.get(request.consumer)
+        if leader.has_ended or consumer is None or now_ms - consumer.seen_at_ms >= _SEEN_LOGGED_MS:
+            return True
+        if ready_entries(leader) > 0 or needs_scheduler(leader):
+            return True
+        if request.HasField("min_idle_ms") and not claimable_in_ms(leader, request.min_idle_ms):
+            return True
+        seen = self._memory(leader).seen_at_ms
+        seen.pop(request.consumer, None)
+        seen[request.consumer] = now_ms
+        if len(seen) > SESSIONS_MAX:
+            del seen[next(iter(seen))]
+        return False
+
+    async def _connected(self, local: LocalReplica, request: pb.ConnectedConsumers) -> Empty:
+        local.named_readers.report(request.subscription_id, request.node_id, list(request.names))
+        return Empty()
+
+    async def _query(self, local: LocalReplica, request: pb.PendingQuery) -> pb.PendingPage:
+        await local.group.read_index()
+        leader = await self._leader(local, request.subscription_id)
+        return pending_page(leader.queue, request, local.store.stamp().wall_time_ms)
+
+    async def _info(
+        self, local: LocalReplica, request: pb.GroupInfoRequest
+    ) -> pb.GroupInfoResponse:
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        await local.group.read_index()
+        store = local.store
+        response = pb.GroupInfoResponse(now_ms=store.stamp().wall_time_ms)
+        for queue in filter(None, map(store.machine.queues.get, request.subscription_ids)):
+            seen = None
+            if request.with_consumers:
+                seen = self._memory(self._known_leader(local, queue.subscription_id)).seen_at_ms
+            response.groups.append(group_info(store, queue, seen))
+        return response
+
+    async def _locate(self, local: LocalReplica, step: pb.GroupStep) -> pb.GroupStep:
+        """Fills in the id and the position at which a new group begins."""
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        await local.group.read_index()
+        store = local.store
+        if not step.HasField("id"):
+            step.id.CopyFrom(id_message(index.visible_last_id(store)))
+        step.position = min(index.offset_after(store, id_of(step.id)), store.machine.stable_offset)
+        return step
+
+
+async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
+    """Counts a read as a use of the queue, or refuses it if the queue promises an order or
+    exclusive use, which a consumer without a connection cannot honour."""
+    settings = leader.settings()
+    for name in ("ordered_by_key", "message_groups", "single_active_consumer"):
+        if getattr(settings, name):
+            text = f"a Redis client cannot read a subscription with the setting {name}"
+            raise RequestRefused("BAD_REQUEST", text)
+    if leader.consumers.census.exclusive_session_id:
+        raise RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
+    if leader.lifetime.is_abandoned():
+        raise abandoned()
+    leader.lifetime.pull_count += 1
+    local.note_pull(leader.queue.subscription_id)
+    await leader.idle_mark.record_use()
+
+
+def _read(store: PartitionStore, offsets: Sequence[int]) -> pb.EntryBodies:
+    """Returns as many of the entries as fit into one response, and at least one."""
+    page, done = page_at(store, offsets)
+    return pb.EntryBodies(page=page, done=done)

@@ -1,0 +1,87 @@
+"""Describes groups and their pending entries from a replica's applied state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import islice
+
+from node.delivery.redis_groups.window import stream_facts
+from node.log.redis_streams import index
+from node.partition.queues.queue import Queue
+from node.partition.redis_groups.chunk import NO_CONSUMER, Pending
+from node.partition.redis_groups.counters import StreamCounts
+from node.partition.redis_groups.group import StreamGroup, idle_stamp_max
+from node.partition.redis_groups.ids import id_message, id_of, ids_of
+from node.partition.redis_groups.table import ANY_STAMP
+from node.store.replica.store import PartitionStore
+from node.v1 import pending_pb2 as pb
+
+
+def group_info(
+    store: PartitionStore, queue: Queue, seen: Mapping[bytes, int] | None
+) -> pb.GroupInfo:
+    """Lists the consumers too if `seen` is given, which has the times of their empty reads."""
+    group = queue.group or StreamGroup(queue.settled)
+    pending, last_id = group.pending, group.last_id or 0
+    info = pb.GroupInfo(
+        subscription_id=queue.subscription_id,
+        entries_read=group.entries_read,
+        pending=pending.count,
+        unowned=pending.by_consumer.get(NO_CONSUMER, 0),
+        consumer_count=len(group.consumers),
+    )
+    if group.is_shared:
+        info.lag = queue.backlog_records(store.machine.stable_offset)
+        if (offset := index.last_live_offset(store.machine, queue.cursor)) is not None:
+            last_id = max(last_id, index.id_at(store, offset) or 0)
+    else:
+        lag = StreamCounts.of(stream_facts(store)).lag(group.entries_read, last_id)
+        if lag is not None:
+            info.lag = lag
+    info.last_id.CopyFrom(id_message(last_id))
+    if pending.count:
+        info.first_pending.CopyFrom(id_message(next(pending.scan()).id))
+        info.last_pending.CopyFrom(id_message(pending.last.id))
+    if seen is not None:
+        for one in sorted(group.consumers, key=lambda one: one.name):
+            info.consumers.add(
+                name=one.name,
+                pending=pending.by_consumer.get(one.number, 0),
+                seen_at_ms=max(one.seen_at_ms, seen.get(one.name, 0)),
+                active_at_ms=one.active_at_ms,
+            )
+    return info
+
+
+def pending_page(queue: Queue, query: pb.PendingQuery, now_ms: int) -> pb.PendingPage:
+    if (group := queue.group) is None:
+        return pb.PendingPage(now_ms=now_ms)
+    entries = list(_selected(group, query, now_ms))
+    places = {n: at for at, n in enumerate(dict.fromkeys(one.consumer for one in entries))}
+    return pb.PendingPage(
+        entries=pb.EntryColumns(
+            ms=[one.ms for one in entries],
+            seq=[one.seq for one in entries],
+            offsets=[one.offset for one in entries],
+        ),
+        consumers=[places[one.consumer] for one in entries],
+        names=map(group.consumers.name_of, places),
+        delivered_at_ms=[one.delivered_at_ms if one.consumer else -1 for one in entries],
+        delivery_counts=[one.deliveries for one in entries],
+        now_ms=now_ms,
+    )
+
+
+def _selected(group: StreamGroup, query: pb.PendingQuery, now_ms: int) -> Iterable[Pending]:
+    if query.HasField("entries"):
+        return filter(None, map(group.pending.get, dict.fromkeys(ids_of(query.entries))))
+    number = None
+    if query.HasField("consumer"):
+        if (consumer := group.consumers.get(query.consumer)) is None:
+            return ()
+        number = consumer.number
+    stamp_max = idle_stamp_max(now_ms, query.min_idle_ms) if query.min_idle_ms else ANY_STAMP
+    found = group.pending.scan(
+        id_of(query.first), id_of(query.last), consumer=number, stamp_max=stamp_max
+    )
+    return islice(found, query.count)

@@ -1,0 +1,242 @@
+"""Sends the commands of consumer groups from any node to the leader of their partition."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import count
+from typing import NamedTuple
+
+from cluster.api import RandomSource
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.redis_groups.blocked import BlockedReaders
+from node.delivery.redis_groups.operations import GroupOperations
+from node.delivery.redis_groups.presence import ConnectedConsumers
+from node.delivery.redis_groups.proposer import entries_max
+from node.delivery.redis_groups.window import READ_BYTES
+from node.partition.redis_groups.ids import ID_MAX, id_message
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import SubscriptionKind
+from node.v1 import pending_pb2 as pb
+from node.v1.entries_pb2 import EntryPage
+
+REPLY_BYTES_MAX = 32 << 20
+
+_DRAINED_MAX = 10_000
+_READ_NEW, _READ_HISTORY = pb.GroupStep.KIND_READ_NEW, pb.GroupStep.KIND_READ_HISTORY
+_AUTO_CLAIM, _ACK_DELETE = pb.GroupStep.KIND_AUTO_CLAIM, pb.GroupStep.KIND_ACK_DELETE
+_SEARCHES = (_READ_NEW, _READ_HISTORY, _AUTO_CLAIM)
+
+
+class Group(NamedTuple):
+    """Names a queue subscription in one partition, which is given by its Raft group."""
+
+    group_id: int
+    subscription_id: str
+
+
+class Outcome(NamedTuple):
+    """Has the result of a step, and `size` bytes of `pages` with its first `done` entries."""
+
+    result: pb.StepResult
+    pages: Sequence[EntryPage] = ()
+    done: int = 0
+    size: int = 0
+    has_more: bool = False  # See StepResponse.
+
+
+class GroupService:
+    """Numbers the steps of this process, so that each takes effect once however often it is sent.
+    Methods raise RequestRefused."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        find: FindQueue,
+        random: RandomSource,
+        tasks: TaskGroup,
+    ) -> None:
+        self.router = router
+        self.access = access
+        self._operations = GroupOperations(router, find, tasks)
+        self.blocked = BlockedReaders(self._ask_to_read, tasks)
+        self.consumers = ConnectedConsumers(self._report_consumers, tasks)
+        self._random = random
+        self._caller = 0
+        self._sequences = count(1)
+        self._awaited: dict[Group, dict[int, None]] = {}  # sequences, in rising order
+        self._drained: dict[Group, None] = {}  # groups whose last read took all that was there
+
+    async def step(
+        self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_confined: bool = False
+    ) -> Outcome:
+        """Divides a step with many entries among several log entries, so that no replica stalls.
+
+        A caller that `is_confined` has no right on the topic beyond the subscription.
+        """
+        size = entries_max(step, self._queues_beside(group) if step.kind == _ACK_DELETE else 0)
+        if step.kind in _SEARCHES:
+            return await self._search(group, step, size, deadline)
+        if len(step.entries.ms) <= size:
+            return await self._step(group, step, deadline, is_confined)
+        whole, part = Outcome(pb.StepResult()), pb.GroupStep()
+        part.CopyFrom(step)
+        for first in range(0, len(step.entries.ms), size):
+            ms, seq = (ids[first : first + size] for ids in (step.entries.ms, step.entries.seq))
+            part.entries.CopyFrom(pb.EntryColumns(ms=ms, seq=seq))
+            try:
+                whole = _joined(whole, await self._step(group, part, deadline, is_confined))
+            except RequestRefused as refused:
+                if not first:
+                    raise
+                text = f"the command has taken effect for its first {first} ids: {refused}"
+                raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
+            if whole.size >= REPLY_BYTES_MAX:
+                break
+        return whole
+
+    def _queues_beside(self, group: Group) -> int:
+        catalog = self.router.catalog
+        row = catalog.subscription_by_id(group.subscription_id)
+        return 0 if row is None else catalog.count_subscriptions(SubscriptionKind.QUEUE, row.topic)
+
+    async def _search(
+        self, group: Group, step: pb.GroupStep, size: int, deadline: Deadline
+    ) -> Outcome:
+        """Runs a step that finds up to `count` entries itself, at most `size` at a time."""
+        part, left, whole = pb.GroupStep(), step.count, None
+        part.CopyFrom(step)
+        while True:
+            part.count = min(left, size)
+            try:
+                found = await self._step(group, part, deadline, False)
+            except RequestRefused as refused:
+                if whole is None or not refused.error.outcome_known:
+                    raise
+                return whole
+            whole = found if whole is None else _joined(whole, found)
+            # XAUTOCLAIM also uses up its count by examining entries.
+            left -= part.count if step.kind == _AUTO_CLAIM else len(found.result.entries.ms)
+            bytes_max = READ_BYTES if step.kind == _READ_NEW else REPLY_BYTES_MAX
+            if not left or whole.size >= bytes_max or not _continue_after(part, found):
+                return whole
+
+    async def _step(
+        self, group: Group, step: pb.GroupStep, deadline: Deadline, is_confined: bool
+    ) -> Outcome:
+        self._caller = self._caller or self._random.randrange(1, 1 << 64)
+        awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
+        awaited[sequence] = None
+        request = pb.StepRequest(
+            subscription_id=group.subscription_id, step=step, is_confined=is_confined
+        )
+        request.step.caller, request.step.sequence = self._caller, sequence
+        request.step.floor = next(iter(awaited))
+        try:
+            answer = await self.router.ask(group.group_id, self._operations.step, request, deadline)
+        finally:
+            del awaited[sequence]
+            if not awaited:
+                del self._awaited[group]
+        if not answer.HasField("bodies"):
+            return Outcome(answer.result)
+        offsets, pages, done = (
+            answer.result.entries.offsets,
+            [answer.bodies.page],
+            answer.bodies.done,
+        )
+        size = answer.bodies.page.ByteSize()
+        while done < len(offsets) and size < REPLY_BYTES_MAX:
+            await asyncio.sleep(0)  # A leader in this process answers without waiting.
+            rest = pb.EntryColumns(offsets=offsets[done:])
+            try:
+                more = await self.router.ask(
+                    group.group_id, self._operations.bodies, rest, deadline
+                )
+            except RequestRefused as refused:
+                text = f"the entries were delivered, but could not be read: {refused}"
+                raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
+            pages.append(more.page)
+            done, size = done + more.done, size + more.page.ByteSize()
+        return Outcome(answer.result, pages, done, size, answer.has_more)
+
+    async def read_new(
+        self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_woken: bool = False
+    ) -> Outcome:
+        """Works like `step`, but first asks whether a drained group has anything, so that polling
+        it writes no log entries."""
+        if group in self._drained and not is_woken:
+            request = pb.GroupWaitRequest(
+                subscription_id=group.subscription_id,
+                consumer=step.consumer,
+                min_idle_ms=step.min_idle_ms if step.HasField("min_idle_ms") else None,
+            )
+            if not await self._ask_to_read(group.group_id, request, deadline):
+                return Outcome(pb.StepResult())
+        outcome = await self.step(group, step, deadline)
+        self._drained.pop(group, None)
+        if is_woken or len(outcome.result.entries.ms) < step.count:
+            self._drained[group] = None
+            if len(self._drained) > _DRAINED_MAX:
+                del self._drained[next(iter(self._drained))]
+        return outcome
+
+    async def _ask_to_read(
+        self, group_id: int, request: pb.GroupWaitRequest, deadline: Deadline | None = None
+    ) -> bool:
+        deadline = deadline or Deadline(HOLD_S)
+        return (
+            await self.router.ask(group_id, self._operations.wait, request, deadline)
+        ).should_read
+
+    async def _report_consumers(self, group: Group, names: Sequence[bytes]) -> None:
+        report = pb.ConnectedConsumers(
+            subscription_id=group.subscription_id, node_id=self.router.node_id, names=names
+        )
+        await self.router.ask(group.group_id, self._operations.connected, report, Deadline(HOLD_S))
+
+    async def query(
+        self, group: Group, query: pb.PendingQuery, deadline: Deadline
+    ) -> pb.PendingPage:
+        query.subscription_id = group.subscription_id
+        return await self.router.ask(group.group_id, self._operations.query, query, deadline)
+
+    async def info(
+        self, group_id: int, request: pb.GroupInfoRequest, deadline: Deadline
+    ) -> pb.GroupInfoResponse:
+        return await self.router.ask(group_id, self._operations.info, request, deadline)
+
+    async def locate(self, group_id: int, step: pb.GroupStep, deadline: Deadline) -> pb.GroupStep:
+        """Returns a step that creates a group, with the id and the position at which it begins."""
+        return await self.router.ask(group_id, self._operations.locate, step, deadline)
+
+
+def _continue_after(step: pb.GroupStep, found: Outcome) -> bool:
+    """Makes the step continue its search, or returns False if that has ended."""
+    entries = found.result.entries
+    if step.kind == _AUTO_CLAIM:
+        step.id.CopyFrom(found.result.next)
+        return found.result.HasField("next")
+    is_full = len(entries.ms) == step.count
+    if step.kind == _READ_HISTORY:
+        if not is_full or (last_id := entries.ms[-1] << 64 | entries.seq[-1]) == ID_MAX:
+            return False
+        step.id.CopyFrom(id_message(last_id + 1))
+        return True
+    # A second claim could take the entries that this read has just delivered.
+    step.ClearField("min_idle_ms")
+    return len(found.result.idle_ms) < step.count and (is_full or found.has_more)
+
+
+def _joined(earlier: Outcome, later: Outcome) -> Outcome:
+    result, total = earlier.result, earlier.result.count + later.result.count
+    result.ClearField("next")
+    result.MergeFrom(later.result)
+    result.count = total
+    pages = [*earlier.pages, *later.pages]
+    return Outcome(result, pages, earlier.done + later.done, earlier.size + later.size)

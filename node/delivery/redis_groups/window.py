@@ -1,0 +1,114 @@
+"""Chooses the entries that a group's reads may deliver, and looks up their ids.
+
+The state machine knows offsets but not ids, and it does not judge filters or due times.
+"""
+
+from __future__ import annotations
+
+from heapq import nsmallest
+
+from node.base.records.compression import COMPRESSED
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.scheduling.classification import needs_classification
+from node.log.redis_streams import index
+from node.partition.offset_bits import first_bit, offsets_of
+from node.partition.redis_groups.ids import SEQ_MASK, add_entry, id_message
+from node.store.replica.store import PartitionStore, row_bytes, row_features
+from node.store.storage.record_index import RecordRow
+from node.v1 import pending_pb2 as pb
+
+READ_BYTES = 8 << 20
+WINDOW_BATCHES = 500
+_WAITING_MAX = 1_000
+_COMPRESSION_RATIO = 8  # an estimate
+
+
+def stream_facts(store: PartitionStore) -> pb.StreamFacts:
+    facts = index.facts(store)
+    return pb.StreamFacts(
+        length=facts.length,
+        entries_added=facts.entries_added,
+        first_id=id_message(facts.first_id),
+        last_id=id_message(facts.last_id),
+        max_deleted_id=id_message(facts.max_deleted_id),
+    )
+
+
+def _entry_bytes(row: RecordRow) -> int:
+    """Estimates the size of one entry of a batch."""
+    ratio = _COMPRESSION_RATIO if row_features(row) & COMPRESSED else 1
+    return 1 + ratio * row_bytes(row) // row.record_count
+
+
+def needs_scheduler(leader: QueueLeader) -> bool:
+    """Returns whether the queue's leader must take a turn before a window can be planned."""
+    queue = leader.queue
+    if queue.waiting:
+        return True
+    row = next(leader.reader.scan(queue.cursor), None)
+    return row is not None and needs_classification(row_features(row), leader.settings())
+
+
+def plan_window(leader: QueueLeader, count: int, window: pb.ReadWindow) -> None:
+    """Fills the window with up to `count` entries: ready waiting ones, and then new ones."""
+    window.seeks = leader.queue.seeks
+    room_bytes = _add_waiting(leader, min(count, _WAITING_MAX), window)
+    if room_bytes > 0:
+        window.is_complete = _add_fresh(leader, count - len(window.rows), room_bytes, window)
+
+
+def _add_waiting(leader: QueueLeader, count: int, window: pb.ReadWindow) -> int:
+    """Returns how many bytes are left for other entries."""
+    room_bytes, backlog, reader = READ_BYTES, leader.scheduler.backlog, leader.reader
+    ready = [
+        (-row.history.priority, row.base_offset + first_bit(bits), row_id, row.base_offset, bits)
+        for rows in ((backlog.ready, backlog.suspects) if leader.queue.waiting else ())
+        for row_id, ready_bits in rows.bits_by_row()
+        if (row := leader.queue.waiting.get(row_id)) and (bits := ready_bits & row.bits)
+    ]
+    for _, _, row_id, base_offset, bits in nsmallest(count, ready):
+        for stored, share in reader.split(base_offset, bits):
+            ids = index.row_ids(reader.store, stored)
+            for offset in offsets_of(base_offset, share):
+                add_entry(window.waiting, ids[offset - stored.base_offset], offset)
+                window.rows.append(row_id)
+                room_bytes -= _entry_bytes(stored)
+                if len(window.rows) == count or room_bytes <= 0:
+                    return 0
+    return room_bytes
+
+
+def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.ReadWindow) -> bool:
+    """Returns whether the window reaches the end of the stream."""
+    queue, store, settings = leader.queue, leader.reader.store, leader.settings()
+    machine, first, is_complete = store.machine, queue.cursor, True
+    last_id = None if queue.group is None else queue.group.last_id
+    offsets: list[int] = []
+    ids: list[int] = []
+    rows, batches = leader.reader.scan(first), 0
+    while (row := next(rows, None)) is not None:
+        batches += bool(offsets)
+        if len(offsets) == count or room_bytes <= 0 or batches == WINDOW_BATCHES:
+            is_complete = False
+            break
+        known, base = index.row_ids(store, row), row.base_offset
+        live = index.live_offsets(machine, row, first, machine.stable_offset)
+        if live and last_id and not offsets and known[live[0] - base] <= last_id:
+            # The group was set to an id that the stream had not reached.
+            first = min(index.offset_after(store, last_id), machine.stable_offset)
+            window.first_offset, rows, last_id = first, leader.reader.scan(first), None
+            continue
+        if needs_classification(row_features(row), settings):
+            is_complete = False
+            break
+        taken = live[: min(count - len(offsets), 1 + room_bytes // _entry_bytes(row))]
+        offsets += taken
+        ids += [known[offset - base] for offset in taken]
+        room_bytes -= len(taken) * _entry_bytes(row)
+        if len(taken) < len(live):
+            is_complete = False
+            break
+    window.fresh.offsets.extend(offsets)
+    window.fresh.ms.extend([entry_id >> 64 for entry_id in ids])
+    window.fresh.seq.extend([entry_id & SEQ_MASK for entry_id in ids])
+    return is_complete

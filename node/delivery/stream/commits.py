@@ -1,0 +1,101 @@
+"""Forwards a stream consumer's commits to the leaders of its partitions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from itertools import groupby
+
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Deadline
+from node.delivery.consumer_stream import ConsumerStream
+from node.delivery.stream.feed import StreamFeed
+from quorumq.v1 import messaging_pb2 as pb
+
+COMMITS_MAX = 1_000  # A consumer with this many unanswered commits is not read further.
+_RETRY_S = 0.1
+
+
+class StreamCommits:
+    """Answers each commit once, and partitions independently. `commit_one` calls the leader."""
+
+    def __init__(
+        self,
+        stream: ConsumerStream,
+        feed: StreamFeed,
+        tasks: TaskGroup,
+        commit_one: Callable[[pb.CommitPosition], Awaitable[pb.CommitResult]],
+    ) -> None:
+        self._stream = stream
+        self._feed = feed
+        self._tasks = tasks
+        self._commit_one = commit_one
+        self._waiting: dict[int, deque[pb.CommitPosition]] = {}  # by partition, unanswered
+        # By partition: the last one that was refused as retriable, unless a later one is stored.
+        self._refused: dict[int, pb.CommitPosition] = {}
+        self._unanswered = 0
+        self._answered = asyncio.Event()  # only pulsed
+
+    async def add(self, commit: pb.CommitPosition) -> None:
+        """Queues a commit, and blocks while too many are unanswered."""
+        while self._unanswered >= COMMITS_MAX:
+            await self._answered.wait()
+        self._feed.commit_requested(commit.partition, _generation(commit), commit.position)
+        self._unanswered += 1
+        waiting = self._waiting.get(commit.partition)
+        if waiting is not None:
+            waiting.append(commit)
+            return
+        self._waiting[commit.partition] = deque([commit])
+        self._tasks.start(self._commit_all(commit.partition), name=f"commit {commit.partition}")
+
+    async def all_answered(self) -> None:
+        while self._unanswered:
+            await self._answered.wait()
+
+    async def finish(self, partition: int, deadline: Deadline) -> None:
+        """Waits for the partition's results. A consumer that has closed cannot retry its last
+        commit, so this does, until it is stored, fails permanently or the deadline passes."""
+        while partition in self._waiting:
+            await self._answered.wait()
+        last = self._refused.pop(partition, None)
+        while last is not None and deadline.left_s():
+            if not (await self._commit_one(last)).error.retriable:
+                return
+            await asyncio.sleep(_RETRY_S)
+
+    async def _commit_all(self, partition: int) -> None:
+        """Sends only the last of the waiting commits, and the one before it if that is invalid. A
+        retriable error answers all of them, because trying each would take minutes."""
+        waiting = self._waiting[partition]
+        while waiting:
+            generation, same = next(groupby(waiting, _generation))
+            count = len(list(same))
+            last = waiting[count - 1]
+            result = await self._commit_one(last)
+            if result.HasField("error") and not result.error.retriable:
+                del waiting[count - 1]
+                count = 1
+            else:
+                for _ in range(count):
+                    waiting.popleft()
+            if not result.HasField("error"):
+                self._feed.committed(partition, generation, result.position)
+                self._refused.pop(partition, None)
+            elif result.error.retriable:
+                if generation is None and (owned := self._feed.owned.get(partition)):
+                    last.generation = owned.generation
+                if last.HasField("generation"):  # Or a retry could undo a later owner's commit.
+                    self._refused[partition] = last
+            for _ in range(count):
+                self._stream.send(committed=pb.Committed(result=result))
+            await self._stream.until_responses_drain()
+            self._unanswered -= count
+            self._answered.set()
+            self._answered.clear()
+        del self._waiting[partition]
+
+
+def _generation(commit: pb.CommitPosition) -> int | None:
+    return commit.generation if commit.HasField("generation") else None

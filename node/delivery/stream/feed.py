@@ -1,0 +1,297 @@
+"""Sends a stream consumer the records of the partitions that it owns, within its window.
+
+One Read (node/log/read/) supplies them. It restarts from the offsets kept here whenever the
+consumer gains, loses or pauses a partition.
+
+A record leaves the window when its commit is requested, not when that is stored. Otherwise a
+partition without a leader would occupy the window that the others need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from bisect import bisect_left
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+
+from cluster.tasks import TaskGroup
+from node.base.records.sparse import delivered_offsets
+from node.base.rpc.errors import RequestRefused
+from node.delivery.consumer_stream import ConsumerStream
+from node.log.read.local import cut_delivery
+from node.log.read.request import ReceiveLimits
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import errors_pb2
+
+_RETRY_S = 0.5
+# A batch that does not fit is then cut, as a consumer may need more before it commits.
+_FILL_S = 0.05
+# A partition that stores no commit for this long stops delaying the others.
+_STORE_S = 0.5
+
+_Batches = deque[tuple[Sequence[int], int]]
+
+
+@dataclass(slots=True, eq=False)
+class OwnedPartition:
+    partition: int
+    group_id: int
+    generation: int
+    stream: int
+    next_offset: int  # Everything below it has been sent.
+    position: int = 0  # Everything below it is committed.
+    arrived_offset: int = 0  # Everything below it arrived on an older stream of the consumer.
+    is_ending: bool = False  # Nothing more will be sent.
+    is_error_reported: bool = False
+    is_late: bool = False  # It is not read until a commit is stored.
+    unstored: int = 0  # records whose commit is requested and not stored
+    held: _Batches = field(default_factory=deque)  # offsets and sizes without a commit request
+    sent: _Batches = field(default_factory=deque)  # those without a stored commit
+
+    def request_commit(self, position: int) -> tuple[int, int]:
+        """Notes a commit request. Returns the records and bytes that leave the window."""
+        records, size = _take_below(position, self.held)
+        self.unstored += records
+        return records, size
+
+    def commit(self, position: int) -> tuple[int, int]:
+        """Notes a stored commit. Returns the records and bytes that leave the window."""
+        freed = self.request_commit(position)
+        self.position = max(self.position, position)
+        self.unstored -= _take_below(position, self.sent)[0]
+        return freed
+
+
+def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
+    """Removes the records below the position, and returns their count and size."""
+    records = size = 0
+    while batches and position > batches[0][0][0]:
+        offsets, batch_bytes = batches.popleft()
+        below = len(offsets) if position > offsets[-1] else bisect_left(offsets, position)
+        records += below
+        if below < len(offsets):
+            batches.appendleft((offsets[below:], batch_bytes))
+        else:
+            size += batch_bytes
+    return records, size
+
+
+class StreamFeed:
+    """Delivers records. `read` opens a following Read at an offset for each partition."""
+
+    def __init__(
+        self,
+        stream: ConsumerStream,
+        read: Callable[[dict[int, int]], AsyncGenerator[wire.ReadResponse, None]],
+        *,
+        count_sent: Callable[[wire.Delivery], object],
+        limits: ReceiveLimits,
+        window_records: int,
+        window_bytes: int,
+    ) -> None:
+        self.owned: dict[int, OwnedPartition] = {}  # by partition
+        self.window_records = window_records
+        self.window_bytes = window_bytes
+        self._stream = stream
+        self._read = read
+        self._count_sent = count_sent
+        self._limits = limits
+        self._paused: dict[int, None] = {}
+        self._held_records = self._held_bytes = 0
+        self._changed = asyncio.Event()  # restarts the Read
+        self._freed = asyncio.Event()  # pulsed when the window may have room
+
+    # --- ownership and commits -------------------------------------------------------------------
+
+    def add(self, owned: OwnedPartition) -> None:
+        self.owned[owned.partition] = owned
+        self._changed.set()
+
+    def end(self, owned: OwnedPartition) -> None:
+        """Stops sending the partition's records."""
+        owned.is_ending = True
+        self._changed.set()
+
+    def remove(self, owned: OwnedPartition) -> None:
+        owned.is_ending, owned.arrived_offset = True, 0
+        if self.owned.get(owned.partition) is owned:
+            del self.owned[owned.partition]
+            self._free(*owned.commit(owned.next_offset))
+            self._changed.set()
+
+    def pause(self, partitions: Iterable[int], *, is_paused: bool) -> None:
+        for partition in partitions:
+            if is_paused:
+                self._paused[partition] = None
+            else:
+                self._paused.pop(partition, None)
+        self._changed.set()
+
+    def commit_requested(self, partition: int, generation: int | None, position: int) -> None:
+        owned = self.owned.get(partition)
+        if owned is not None and generation in (None, owned.generation):
+            self._free(*owned.request_commit(position))
+
+    def committed(self, partition: int, generation: int | None, position: int) -> None:
+        owned = self.owned.get(partition)
+        if owned is not None and generation in (None, owned.generation):
+            self._free(*owned.commit(position))
+            if owned.is_late:
+                owned.is_late = False
+                self._changed.set()
+
+    async def all_committed(self, owned: OwnedPartition) -> None:
+        """Returns when everything sent on this stream and on older ones is committed."""
+        while owned.sent or owned.position < owned.arrived_offset:
+            await self._freed.wait()
+
+    def set_window(self, window_records: int, window_bytes: int) -> None:
+        self.window_records, self.window_bytes = window_records, window_bytes
+        self._free(0, 0)
+
+    def restart_read(self) -> None:
+        """Restarts the Read, to free the memory of records that do not fit into the window yet."""
+        self._changed.set()
+
+    def _free(self, records: int, size: int) -> None:
+        self._held_records -= records
+        self._held_bytes -= size
+        self._freed.set()
+        self._freed.clear()
+
+    # --- sending ---------------------------------------------------------------------------------
+
+    async def run(self, tasks: TaskGroup) -> None:
+        """Runs a Read, and restarts it after every change."""
+        while True:
+            self._changed.clear()
+            partitions = {
+                owned.partition: owned
+                for owned in self.owned.values()
+                if not (owned.is_ending or owned.is_late or owned.partition in self._paused)
+            }
+            reading = tasks.start(self._read_all(partitions), name="read records")
+            try:
+                await self._changed.wait()
+            finally:
+                reading.cancel()
+                await asyncio.wait([reading])
+
+    async def _read_all(self, partitions: dict[int, OwnedPartition]) -> None:
+        """Delivers the responses of one Read, and schedules a restart if a partition fails."""
+        if not partitions:
+            return
+        while self._fitting(1, 0) <= 0:  # Records read now would only wait in memory.
+            await self._freed.wait()
+        starts = {partition: owned.next_offset for partition, owned in partitions.items()}
+        loop = asyncio.get_running_loop()
+        try:
+            async with aclosing(self._read(starts)) as responses:
+                async for response in responses:
+                    event = response.WhichOneof("event")
+                    if event == "delivery":
+                        delivery = response.delivery
+                        await self._deliver(partitions[delivery.partition], delivery)
+                    elif event == "record_skipped":
+                        skipped = response.record_skipped
+                        self._skip(partitions[skipped.partition], skipped)
+                    elif event == "status":
+                        status = response.status
+                        error = status.error if status.HasField("error") else None
+                        self._send_status(partitions[status.partition], error)
+                    elif event == "end_of_partition":
+                        end = response.end_of_partition
+                        self._send_status(partitions[end.partition], end.error)
+                        loop.call_later(_RETRY_S, self._changed.set)
+        except RequestRefused as refused:
+            for owned in partitions.values():
+                self._send_status(owned, refused.error)
+        loop.call_later(_RETRY_S, self._changed.set)
+
+    def _send_status(self, owned: OwnedPartition, error: errors_pb2.Error | None) -> None:
+        """Sends the status of a partition. None means that it has recovered."""
+        if error is not None or owned.is_error_reported:
+            owned.is_error_reported = error is not None
+            self._stream.send_status(owned.partition, error)
+
+    async def _deliver(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
+        """Sends the batch unchanged if it fits into the window, and otherwise in pieces."""
+        self._send_status(owned, None)
+        offsets, size, done = delivered_offsets(delivery), len(delivery.batch), 0
+        while done < len(offsets):
+            await self._stream.until_deliveries_drain()
+            if 0 < owned.unstored >= self.window_records:
+                await self._commits_stored(owned)
+            # This wait comes last, so that nothing is sent after the window has closed.
+            count = await self._until_fitting(len(offsets) - done, size)
+            if owned.is_ending:
+                return
+            first, end = offsets[done], offsets[done + count - 1] + 1
+            if first < owned.position:  # It arrived on an older stream, and is now committed.
+                owned.next_offset = min(owned.position, delivery.next_offset)
+                done = bisect_left(offsets, owned.position)
+                continue
+            if count == len(offsets):
+                self._send(owned, delivery)
+            else:
+                for piece in cut_delivery(delivery, first=first, end=end, limits=self._limits):
+                    if piece.HasField("delivery"):
+                        self._send(owned, piece.delivery)
+                    else:
+                        self._skip(owned, piece.record_skipped)
+            done += count
+
+    def _send(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
+        offsets, size = delivered_offsets(delivery), len(delivery.batch)
+        delivery.generation = owned.generation
+        owned.held.append((offsets, size))
+        owned.sent.append((offsets, size))
+        owned.next_offset = delivery.next_offset
+        self._held_records += len(offsets)
+        self._held_bytes += size
+        self._count_sent(delivery)
+        self._stream.send(delivery=delivery)
+
+    def _skip(self, owned: OwnedPartition, skipped: wire.RecordSkipped) -> None:
+        if not owned.is_ending:
+            owned.next_offset = skipped.next_offset
+            self._stream.send(record_skipped=skipped)
+
+    async def _commits_stored(self, owned: OwnedPartition) -> None:
+        """Returns when less than a window of records awaits a stored commit. If that takes long,
+        the Read restarts without this partition."""
+        try:
+            async with asyncio.timeout(_STORE_S):
+                while 0 < owned.unstored >= self.window_records:
+                    await self._freed.wait()
+        except TimeoutError:
+            owned.is_late = True
+            self._changed.set()
+            await asyncio.Event().wait()  # until the restart cancels this task
+
+    async def _until_fitting(self, records: int, size: int) -> int:
+        """Waits until at least one of these records may be sent, and returns how many."""
+        loop = asyncio.get_running_loop()
+        fill_at: float | None = None
+        while (left := self._fitting(records, size)) < records:
+            if left > 0:
+                fill_at = fill_at or loop.time() + _FILL_S
+                if not self._held_records or loop.time() >= fill_at:
+                    return left
+            else:
+                fill_at = None  # The consumer has reduced its window.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(fill_at):
+                    await self._freed.wait()
+        return records
+
+    def _fitting(self, records: int, size: int) -> int:
+        """Returns how many of these records fit. One always fits into the remaining bytes."""
+        left = min(records, self.window_records - self._held_records)
+        bytes_left = self.window_bytes - self._held_bytes
+        if left <= 0 or bytes_left <= 0:
+            return 0
+        return left if size <= bytes_left else max(1, min(left, records * bytes_left // size))

@@ -1,0 +1,298 @@
+"""Serves stream subscriptions on partition leaders.
+
+Each leader records the owner of its partition. The leader of partition 0 also computes the
+assignment, or, while it has no leader, that of the first partition that has one.
+
+Ownership changes only through a command in the partition's own log, so there is never more than one
+owner. The rest is not replicated: a new leader gives every owner a full timeout, and a new
+coordinator learns from the consumers what they own.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+
+from cluster import features
+from cluster.tasks import TaskGroup
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.delivery.passing_time import passing_ms
+from node.delivery.stream.assignor import ConsumerGroup
+from node.log.partition_growth.order import GrowthOrder
+from node.partition.commands import AssignPartition, PartitionAssigned
+from node.store.metadata.objects.group_records import active_group
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.replica.local import LocalReplica
+from node.v1 import consume_pb2 as consume
+from node.v1 import share_pb2 as own
+from quorumq.v1 import admin_pb2 as admin
+
+logger = logging.getLogger(__name__)
+
+_TICK_S = 0.5
+_EXPIRY_RETRY_MS = 1_000
+# A subscription of this age has a start position in every partition, or will never get one.
+_CREATION_MS = 30_000
+_KICKED_MAX = 1_000  # consumers that may not have been notified yet
+
+
+class PartitionOwners:
+    """Serves the calls of stream sessions (session.py), and expires silent owners."""
+
+    def __init__(self, router: PartitionRouter, tasks: TaskGroup, order: GrowthOrder) -> None:
+        self._order = order
+        self._router = router
+        self._tasks = tasks
+        self._silent_ms: dict[tuple[object, ...], int] = {}
+        self._groups: dict[tuple[int, int, str], ConsumerGroup] = {}  # group, term, subscription
+        self._kicked: dict[tuple[int, str], str] = {}  # messages by group and session id
+        self.share = router.offer(
+            "partition.share", own.ShareRequest, own.ShareResponse, self._share, relays=True
+        )
+        self.take = router.offer(
+            "partition.take",
+            own.TakePartitionRequest,
+            own.TakePartitionResponse,
+            self._take,
+            relays=True,
+        )
+        self.give_back = router.offer(
+            "partition.give_back",
+            own.GiveBackPartitionRequest,
+            own.GiveBackPartitionResponse,
+            self._give_back,
+            relays=True,
+        )
+        self.keep = router.offer(
+            "partition.keep",
+            own.KeepPartitionsRequest,
+            own.KeepPartitionsResponse,
+            self._keep,
+            relays=True,
+        )
+        tasks.start(self._watch(), name="partition-owners")
+
+    # --- assignment ------------------------------------------------------------------------------
+
+    async def _share(self, local: LocalReplica, request: own.ShareRequest) -> own.ShareResponse:
+        topic = self._router.catalog.topic(local.topic)
+        if topic is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "the topic was deleted")
+        term = local.store.leader_term
+        if request.leader_term != term:
+            return own.ShareResponse(leader_term=term)
+        if message := self._kicked.get((local.group_id, request.session_id)):
+            raise RequestRefused("SESSION_EXPIRED", message)
+        key = (local.group_id, term, request.subscription_id)
+        group = self._groups.setdefault(key, ConsumerGroup(topic.partitions))
+        group.grow(topic.partitions)
+        if request.is_leaving:
+            group.remove(request.session_id)
+            return own.ShareResponse(leader_term=term)
+        share = group.record_heartbeat(
+            request.session_id,
+            timeout_ms=request.session_timeout_ms,
+            silent_ms=request.silent_ms,
+            wanted=request.wanted,
+            owned=request.owned,
+            name=request.consumer_name,
+            node_id=request.node_id,
+        )
+        return own.ShareResponse(partitions=share, leader_term=term)
+
+    # --- ownership -------------------------------------------------------------------------------
+
+    async def _take(
+        self, local: LocalReplica, request: own.TakePartitionRequest
+    ) -> own.TakePartitionResponse:
+        if not request.is_coming_back:
+            await self._router.ensure_machine_version(local, features.STREAM_OWNERS)
+            if await self._awaits_older_partitions(local, request.subscription_id):
+                return own.TakePartitionResponse()
+        while True:
+            positions = local.store.machine.positions
+            owner = positions.owners.get(request.subscription_id)
+            is_owner = owner is not None and owner.session_id == request.session_id
+            if not is_owner and (owner is not None or request.is_coming_back):
+                return own.TakePartitionResponse()
+            if not is_owner and self._has_group(local, request.subscription_id):
+                return own.TakePartitionResponse()
+            if not is_owner and positions.is_staged(request.subscription_id):
+                return own.TakePartitionResponse()  # The position depends on a transaction.
+            known = positions.get(request.subscription_id)
+            if known is None and self._is_being_created(local, request.subscription_id):
+                return own.TakePartitionResponse()
+            command = AssignPartition(
+                local.store.stamp(),
+                request.subscription_id,
+                known.generation if known is not None else 0,
+                owner.stream if owner is not None else 0,
+                request.session_id,
+                request.session_timeout_ms,
+            )
+            if (assigned := await _assign(local, command)) is None:
+                continue  # The owner has changed meanwhile.
+            # A returning owner may have been silent for a long time.
+            self._silent_ms[_key(local, request.subscription_id, assigned.generation)] = 0
+            return own.TakePartitionResponse(
+                generation=assigned.generation, stream=assigned.stream, position=assigned.position
+            )
+
+    def _has_group(self, local: LocalReplica, subscription_id: str) -> bool:
+        """Returns whether a consumer group has taken the subscription since the session opened."""
+        catalog = self._router.catalog
+        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        return bool(topic and row and active_group(catalog, topic, row))
+
+    async def _awaits_older_partitions(self, local: LocalReplica, subscription_id: str) -> bool:
+        """A position beyond the first record shows that the wait has ended before."""
+        machine = local.store.machine
+        known = machine.positions.get(subscription_id)
+        if known is not None and known.position > machine.live_offset(0):
+            return False
+        return not await self._order.may_begin(local, subscription_id)
+
+    def _is_being_created(self, local: LocalReplica, subscription_id: str) -> bool:
+        """Returns whether the subscription is so new that its creator may still set its start."""
+        row = self._router.catalog.subscription_by_id(subscription_id)
+        # The catalog may have dated it by clocks that were ahead.
+        now_ms = local.store.stamp().wall_time_ms
+        return row is None or abs(now_ms - row.created_at_ms) < _CREATION_MS
+
+    async def _give_back(
+        self, local: LocalReplica, request: own.GiveBackPartitionRequest
+    ) -> own.GiveBackPartitionResponse:
+        await _release(local, request.subscription_id, request.generation, request.stream)
+        return own.GiveBackPartitionResponse()
+
+    async def _keep(
+        self, _local: LocalReplica, request: own.KeepPartitionsRequest
+    ) -> own.KeepPartitionsResponse:
+        """Records a heartbeat. A deposed leader may know less than the consumer, so only a newer
+        generation or stream is reported as a loss."""
+        answer = own.KeepPartitionsResponse()
+        for kept in request.partitions:
+            if (local := self._router.led_here(kept.group_id)) is None:
+                continue
+            known = local.store.machine.positions.get(request.subscription_id)
+            if known is None or known.generation < kept.generation:
+                continue
+            if known.generation > kept.generation:
+                answer.lost.append(kept.group_id)
+                continue
+            owner = local.store.machine.positions.owners[request.subscription_id]
+            if owner.stream > kept.stream:
+                answer.replaced.append(kept.group_id)
+            else:
+                key = _key(local, request.subscription_id, kept.generation)
+                self._silent_ms[key] = request.silent_ms
+        return answer
+
+    # --- operators -------------------------------------------------------------------------------
+
+    def sessions(self, local: LocalReplica, subscription_id: str) -> Iterator[admin.SessionInfo]:
+        """Yields the owner, and on the coordinator all members, which it learns of within seconds.
+        A session may appear twice."""
+        positions = local.store.machine.positions
+        if (owner := positions.owners.get(subscription_id)) is not None:
+            known = positions.get(subscription_id)
+            assert known is not None, f"{subscription_id} has an owner and no position"
+            yield admin.SessionInfo(
+                session_id=owner.session_id,
+                partitions=[local.partition],
+                silent_ms=self._silent_ms.get(_key(local, subscription_id, known.generation), 0),
+                session_timeout_ms=owner.timeout_ms,
+            )
+        group = self._groups.get((local.group_id, local.store.leader_term, subscription_id))
+        for session_id, member in group.members.items() if group is not None else ():
+            yield admin.SessionInfo(
+                session_id=session_id,
+                consumer_name=member.name,
+                node_id=member.node_id,
+                silent_ms=member.silent_ms,
+                session_timeout_ms=member.timeout_ms,
+            )
+
+    async def kick(self, local: LocalReplica, request: consume.KickRequest) -> bool:
+        """Returns whether the session is known here. If the request has a message, this revokes the
+        partition, and the coordinator sends the message to the consumer."""
+        subscription_id, session_id = request.subscription_id, request.session_id
+        group = self._groups.get((local.group_id, local.store.leader_term, subscription_id))
+        is_known = group is not None and session_id in group.members
+        positions = local.store.machine.positions
+        known, owner = positions.get(subscription_id), positions.owners.get(subscription_id)
+        owns = known is not None and owner is not None and owner.session_id == session_id
+        if not request.message:
+            return is_known or owns
+        if group is not None and is_known:
+            self._kicked[local.group_id, session_id] = request.message
+            if len(self._kicked) > _KICKED_MAX:
+                del self._kicked[next(iter(self._kicked))]
+            group.remove(session_id)
+        if known is None or owner is None or owner.session_id != session_id:
+            return is_known
+        await _release(local, subscription_id, known.generation, owner.stream)
+        return True
+
+    # --- timeouts --------------------------------------------------------------------------------
+
+    async def _watch(self) -> None:
+        async for elapsed_ms in passing_ms(_TICK_S):
+            self._expire_owners(elapsed_ms)
+            self._expire_members(elapsed_ms)
+
+    def _expire_owners(self, elapsed_ms: int) -> None:
+        silent: dict[tuple[object, ...], int] = {}
+        for local in self._router.consumed():
+            positions = local.store.machine.positions
+            for subscription_id, owner in positions.owners.items():
+                known = positions.get(subscription_id)
+                assert known is not None, f"{subscription_id} has an owner and no position"
+                key = _key(local, subscription_id, known.generation)
+                silent[key] = self._silent_ms.get(key, 0) + elapsed_ms
+                if silent[key] > owner.timeout_ms:
+                    silent[key] -= _EXPIRY_RETRY_MS  # in case the proposal fails
+                    expiry = _expire(local, subscription_id, known.generation, owner.stream)
+                    self._tasks.start(expiry, name=f"expire-{local.group_id}")
+        self._silent_ms = silent
+
+    def _expire_members(self, elapsed_ms: int) -> None:
+        for key, group in list(self._groups.items()):
+            group_id, term, _ = key
+            local = self._router.led_here(group_id)
+            if local is None or local.store.leader_term != term:
+                del self._groups[key]
+                continue
+            group.pass_time(elapsed_ms)
+            if not group.members:
+                del self._groups[key]
+
+
+async def _assign(local: LocalReplica, command: AssignPartition) -> PartitionAssigned | None:
+    """Returns None if the owner has changed meanwhile. Raises the errors of `propose`."""
+    try:
+        reply = await propose(local, command)
+    except RequestRefused as refused:
+        if refused.reason != "STALE_GENERATION":
+            raise
+        return None
+    assert isinstance(reply, PartitionAssigned), f"{reply!r} to an AssignPartition"
+    return reply
+
+
+async def _release(local: LocalReplica, subscription_id: str, generation: int, stream: int) -> None:
+    """Frees the partition, unless this owner has already lost it."""
+    stamp = local.store.stamp()
+    await _assign(local, AssignPartition(stamp, subscription_id, generation, stream, "", 0))
+
+
+async def _expire(local: LocalReplica, subscription_id: str, generation: int, stream: int) -> None:
+    try:
+        await _release(local, subscription_id, generation, stream)
+    except Exception as error:  # `refused_of` logs unexpected errors.
+        logger.info("group %d: an owner stays: %s", local.group_id, refused_of(error))
+
+
+def _key(local: LocalReplica, subscription_id: str, generation: int) -> tuple[object, ...]:
+    """Returns the key of an owner's silence, which restarts with each leader and each owner."""
+    return local.group_id, local.store.leader_term, subscription_id, generation

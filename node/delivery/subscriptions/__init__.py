@@ -1,0 +1,1 @@
+"""Creates, alters and inspects subscriptions and their consumers."""

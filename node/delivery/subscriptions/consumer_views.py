@@ -1,0 +1,237 @@
+"""The consumers of a queue subscription in one partition and what they hold, as operations that run
+where the partition is led."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from heapq import nsmallest
+from itertools import chain
+
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.session.pull import sessions_of
+from node.delivery.redis_groups import views as named
+from node.delivery.redis_groups.service import Group, GroupService
+from node.delivery.stream.owners import PartitionOwners
+from node.partition.offset_bits import runs
+from node.partition.queues.queue import Queue
+from node.partition.queues.turn import SettlementOutcome
+from node.partition.redis_groups.consumers import Consumer
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.local import LocalReplica
+from node.v1 import consume_pb2 as own
+from node.v1.pending_pb2 import GroupStep
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import messaging_pb2 as messaging
+
+# Ranges in one answer: what was settled here and there leaves many. A page ends before there are
+# more, so that it fits into a message.
+RANGES_MAX = 20_000
+
+
+class ConsumerViews:
+    """One per node. `find(group id, subscription id)` raises NotLeader, RequestRefused. Requests
+    name the subscription by `subscription`, which holds its id; their page tokens are ids."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        find: FindQueue,
+        owners: PartitionOwners,
+        groups: GroupService,
+    ) -> None:
+        self._groups = groups
+        self._find = find
+        self._owners = owners
+        self.leases = router.offer(
+            "queue.leases", pb.ListLeasesRequest, pb.ListLeasesResponse, self._leases
+        )
+        self.release = router.offer(
+            "queue.release",
+            pb.ReleaseLeasesRequest,
+            pb.ReleaseLeasesResponse,
+            self._release,
+            changes=True,
+        )
+        self.sessions = router.offer(
+            "queue.sessions", pb.ListSessionsRequest, pb.ListSessionsResponse, self._sessions
+        )
+        self.kick = router.offer(
+            "queue.kick", own.KickRequest, pb.KickSessionResponse, self._kick, changes=True
+        )
+
+    async def _leases(
+        self, local: LocalReplica, request: pb.ListLeasesRequest
+    ) -> pb.ListLeasesResponse:
+        """`page_size` of those with an id above `page_token`; `next_page_token` if there are
+        more."""
+        await local.group.read_index()
+        queue = self._find(local.group_id, request.subscription)[1].queue
+        range_count, response = 0, pb.ListLeasesResponse()
+        for lease in _leases(local, queue, request.session_id, int(request.page_token)):
+            range_count += len(lease.ranges)
+            is_full = len(response.leases) == request.page_size or range_count > RANGES_MAX
+            if response.leases and is_full:
+                response.next_page_token = str(response.leases[-1].lease_id)
+                break
+            response.leases.append(lease)
+        return response
+
+    async def _release(
+        self, local: LocalReplica, request: pb.ReleaseLeasesRequest
+    ) -> pb.ReleaseLeasesResponse:
+        """As if their consumers had."""
+        leader = self._find(local.group_id, request.subscription)[1]
+        queue = leader.queue
+        wanted = dict.fromkeys(lease.lease_id for lease in request.leases)
+        group, pending = Group(local.group_id, request.subscription), 0
+        if (consumer := named.consumer_of(queue, request.session_id)) is not None:
+            pending += await named.release(self._groups, group, GroupStep(consumer=consumer.name))
+        for lease_id in wanted:
+            if (entries := named.entries_of(queue, lease_id)).ms:
+                pending += await named.release(self._groups, group, GroupStep(entries=entries))
+        for number in _named(queue, request.session_id).values():
+            wanted.update(queue.leases_of[number])
+        counts = {i: queue.leases[i].bits.bit_count() for i in wanted if i in queue.leases}
+        returned = [number for i in counts for number in (i, 0, 0, 0, 0)]
+        outcomes = await leader.settle(own.SettleRequest(returned=returned)) if counts else b""
+        return pb.ReleaseLeasesResponse(
+            released_records=pending
+            + sum(
+                count
+                for count, outcome in zip(counts.values(), outcomes, strict=True)
+                if outcome == SettlementOutcome.SETTLED
+            )
+        )
+
+    async def _sessions(
+        self, local: LocalReplica, request: pb.ListSessionsRequest
+    ) -> pb.ListSessionsResponse:
+        """`page_size` of those with an id above `page_token`, in order."""
+        await local.group.read_index()
+        if local.store.machine.queues.get(request.subscription) is None:
+            return self._stream_sessions(local, request)
+        leader = self._find(local.group_id, request.subscription)[1]
+        queue, response = leader.queue, pb.ListSessionsResponse()
+        session_ids = (i for i in queue.session_numbers if i > request.page_token)
+        for session_id in nsmallest(request.page_size, session_ids):
+            number = queue.session_numbers[session_id]
+            session, (node_id, silent_ms) = queue.sessions[number], leader.sessions.activity(number)
+            consumer, groups = leader.consumers.get(session_id), leader.scheduler.backlog.groups
+            response.sessions.add(
+                selector="" if consumer is None else consumer.selector,
+                message_groups=0 if groups is None else groups.count(number),
+                session_id=session_id,
+                consumer_name=session.consumer_name,
+                node_id=node_id,
+                partitions=[local.partition],
+                leased_records=queue.held_by[number],
+                silent_ms=silent_ms,
+                session_timeout_ms=session.timeout_ms,
+            )
+        others = named.sessions(local, queue)
+        found = chain(response.sessions, (s for s in others if s.session_id > request.page_token))
+        chosen = nsmallest(request.page_size, found, key=lambda session: session.session_id)
+        return pb.ListSessionsResponse(sessions=chosen)
+
+    def _stream_sessions(
+        self, local: LocalReplica, request: pb.ListSessionsRequest
+    ) -> pb.ListSessionsResponse:
+        found: dict[str, pb.SessionInfo] = {}
+        for session in self._owners.sessions(local, request.subscription):
+            if session.session_id > request.page_token:
+                merge_session(found.setdefault(session.session_id, session), session)
+        chosen = nsmallest(request.page_size, found)
+        return pb.ListSessionsResponse(sessions=[found[session_id] for session_id in chosen])
+
+    async def _kick(self, local: LocalReplica, request: own.KickRequest) -> pb.KickSessionResponse:
+        """Without a message it only looks. Raises RequestRefused SESSION_NOT_FOUND."""
+        if not request.message:
+            await local.group.read_index()
+        if local.store.machine.queues.get(request.subscription_id) is None:
+            if not await self._owners.kick(local, request):
+                raise _no_session(request.session_id)
+            return pb.KickSessionResponse()
+        leader = self._find(local.group_id, request.subscription_id)[1]
+        if (consumer := named.consumer_of(leader.queue, request.session_id)) is not None:
+            return await self._kick_named(local, leader.queue, request, consumer)
+        sessions = _named(leader.queue, request.session_id)
+        held = sum(leader.queue.held_by[number] for number in sessions.values())
+        # Also by its own name: it may have a stream here, and no session yet.
+        session_ids = dict.fromkeys((request.session_id, *sessions))
+        if not request.message:
+            if not sessions and leader.consumers.get(request.session_id) is None:
+                raise _no_session(request.session_id)
+            return pb.KickSessionResponse(released_records=held)
+        kicks = [leader.sessions.kick(session_id, request.message) for session_id in session_ids]
+        if not any(await asyncio.gather(*kicks)):
+            raise _no_session(request.session_id)
+        return pb.KickSessionResponse(released_records=held)
+
+    async def _kick_named(
+        self, local: LocalReplica, queue: Queue, request: own.KickRequest, consumer: Consumer
+    ) -> pb.KickSessionResponse:
+        """Removes a Redis client's consumer. Unlike XGROUP DELCONSUMER, it loses no entry."""
+        assert queue.group is not None
+        held = queue.group.pending.by_consumer.get(consumer.number, 0)
+        if request.message:
+            group = Group(local.group_id, request.subscription_id)
+            await named.release(self._groups, group, GroupStep(consumer=consumer.name, force=True))
+        return pb.KickSessionResponse(released_records=held)
+
+
+def _leases(
+    local: LocalReplica, queue: Queue, session_id: str, after: int
+) -> Iterator[pb.LeaseInfo]:
+    """Yields the leases with higher ids, in order."""
+    lease_ids: Iterable[int] = queue.leases
+    if session_id:
+        numbers = _named(queue, session_id).values()
+        lease_ids = sorted(i for number in numbers for i in queue.leases_of[number])
+    now_ms = local.store.stamp().log_time_ms
+    for lease_id in (lease_id for lease_id in lease_ids if lease_id > after):
+        lease = queue.leases[lease_id]
+        yield pb.LeaseInfo(
+            partition=local.partition,
+            lease_id=lease_id,
+            session_id=queue.sessions[lease.session].session_id,
+            ranges=[
+                messaging.DeliveryRange(
+                    first=first,
+                    last=last,
+                    delivery_count=lease.history.delivery_count,
+                    failed_attempts=lease.history.failed_attempts,
+                )
+                for first, last in runs(lease.base_offset, lease.bits)
+            ],
+            remaining_ms=max(0, lease.expires_at_ms - now_ms) if lease.expires_at_ms else None,
+        )
+    yield from named.leases(queue, local.partition, session_id, after)
+
+
+def _named(queue: Queue, session_id: str) -> dict[str, int]:
+    """The session and its number. A caller of Pull has one for each request: all of them."""
+    pulls = sessions_of(session_id)
+    return {
+        known: number
+        for known, number in queue.session_numbers.items()
+        if known == session_id or known.startswith(pulls)
+    }
+
+
+def _no_session(session_id: str) -> RequestRefused:
+    return RequestRefused("SESSION_NOT_FOUND", f"there is no session {session_id}")
+
+
+def merge_session(known: pb.SessionInfo, other: pb.SessionInfo) -> None:
+    """Take in what somebody else says of the session."""
+    if known is other:
+        return
+    known.consumer_name = known.consumer_name or other.consumer_name
+    known.selector = known.selector or other.selector
+    known.message_groups += other.message_groups
+    known.partitions.extend(other.partitions)
+    known.leased_records += other.leased_records
+    known.silent_ms = min(known.silent_ms, other.silent_ms)
+    known.node_id = known.node_id or other.node_id

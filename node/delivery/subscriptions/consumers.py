@@ -1,0 +1,216 @@
+"""AdminService: the consumers of queue subscriptions, and what they hold."""
+
+from __future__ import annotations
+
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.fan_out import ask_all, ask_each
+from node.base.rpc.paging import after_of, page_size, token_of
+from node.delivery.kafka_groups.locator import CoordinatorLocator
+from node.delivery.subscriptions.consumer_views import RANGES_MAX, ConsumerViews, merge_session
+from node.delivery.subscriptions.partition_pages import partition_page, place_token
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.group_records import group_members
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.v1 import consume_pb2 as own
+from quorumq.v1 import admin_pb2 as pb
+
+RELEASES_MAX = 10_000
+
+Asked = (
+    pb.ListLeasesRequest
+    | pb.ReleaseLeasesRequest
+    | pb.ListSessionsRequest
+    | pb.KickSessionRequest
+    | pb.BrowseRecordsRequest
+    | pb.CancelRecordsRequest
+    | pb.SeekRequest
+    | pb.PurgeRequest
+)
+
+
+class AdminConsumers:
+    def __init__(
+        self,
+        *,
+        access: CatalogAccess,
+        router: PartitionRouter,
+        views: ConsumerViews,
+        groups: CoordinatorLocator,
+    ) -> None:
+        self._access = access
+        self._router = router
+        self.views = views
+        self.groups = groups
+
+    async def list_leases(self, request: pb.ListLeasesRequest, call: Call) -> pb.ListLeasesResponse:
+        deadline, size = Deadline.of(call), page_size(request.page_size)
+        topic, row = await queue_subscription(self._access, request, deadline)
+
+        async def ask(partition: int, after: int, count: int) -> tuple[list[pb.LeaseInfo], int]:
+            wanted = pb.ListLeasesRequest(
+                subscription=row.subscription_id,
+                session_id=request.session_id,
+                page_size=count,
+                page_token=str(after),
+            )
+            group_id = topic.group_ids[partition]
+            answer = await self._router.ask(group_id, self.views.leases, wanted, deadline)
+            return list(answer.leases), int(answer.next_page_token or 0)
+
+        found, token = await partition_page(
+            topic,
+            request.partition if request.HasField("partition") else None,
+            ask,
+            id_of=lambda lease: lease.lease_id,
+            size=size,
+            page_token=request.page_token,
+        )
+        range_count = 0
+        for count, lease in enumerate(found):
+            range_count += len(lease.ranges)
+            if range_count > RANGES_MAX and count:
+                last = found[count - 1]
+                found, token = found[:count], place_token(last.partition, last.lease_id)
+                break
+        return pb.ListLeasesResponse(leases=found, next_page_token=token)
+
+    async def release_leases(
+        self, request: pb.ReleaseLeasesRequest, call: Call
+    ) -> pb.ReleaseLeasesResponse:
+        """May be repeated. Raises RequestRefused."""
+        deadline = Deadline.of(call)
+        if not request.leases and not request.session_id:
+            raise bad_request("leases", "or session_id is required")
+        if len(request.leases) > RELEASES_MAX:
+            raise bad_request(
+                "leases", f"{len(request.leases)} given, {RELEASES_MAX} at most are allowed"
+            )
+        topic, row = await queue_subscription(self._access, request, deadline)
+        asked: dict[int, pb.ReleaseLeasesRequest] = {}
+        partitions = range(topic.partitions) if request.session_id else ()
+        for partition in (*partitions, *(lease.partition for lease in request.leases)):
+            self._router.group_id(topic, partition)  # raises RequestRefused
+            asked[partition] = pb.ReleaseLeasesRequest(
+                subscription=row.subscription_id, session_id=request.session_id
+            )
+        for lease in request.leases:
+            asked[lease.partition].leases.append(lease)
+
+        async def ask(partition: int) -> pb.ReleaseLeasesResponse:
+            group_id = topic.group_ids[partition]
+            return await self._router.ask(group_id, self.views.release, asked[partition], deadline)
+
+        released = 0
+        for answer in await ask_each(list(asked), ask):
+            released += answer.released_records
+        return pb.ReleaseLeasesResponse(released_records=released)
+
+    async def list_sessions(
+        self, request: pb.ListSessionsRequest, call: Call
+    ) -> pb.ListSessionsResponse:
+        """A session is known in each partition that it consumes: what they say of it is one
+        item."""
+        deadline, size = Deadline.of(call), page_size(request.page_size)
+        after = after_of(request.page_token) or ""
+        topic, row = await subscription_of(self._access, request, deadline)
+        # One more than the page has: whether it is there tells whether there is another page.
+        wanted = pb.ListSessionsRequest(
+            subscription=row.subscription_id, page_size=size + 1, page_token=after
+        )
+
+        async def ask(group_id: int) -> pb.ListSessionsResponse:
+            return await self._router.ask(group_id, self.views.sessions, wanted, deadline)
+
+        known = {
+            member.member_id: pb.SessionInfo(
+                session_id=member.member_id,
+                consumer_name=member.instance_id or member.client_id,
+                node_id=self.groups.known_node,
+                partitions=partitions,
+                session_timeout_ms=member.session_timeout_ms,
+            )
+            for member, partitions in group_members(self._access.catalog, topic, row)
+            if member.member_id > after
+        }
+        for answer in await ask_each(topic.group_ids, ask):
+            for session in answer.sessions:
+                merge_session(known.setdefault(session.session_id, session), session)
+        chosen = sorted(known)[:size]
+        for session in map(known.__getitem__, chosen):
+            session.node_id = self._access.catalog.machine_of(session.node_id)
+        return pb.ListSessionsResponse(
+            sessions=[known[session_id] for session_id in chosen],
+            next_page_token=token_of(chosen[-1]) if len(known) > size else "",
+        )
+
+    async def kick_session(
+        self, request: pb.KickSessionRequest, call: Call
+    ) -> pb.KickSessionResponse:
+        """Raises RequestRefused SESSION_NOT_FOUND; OUTCOME_UNKNOWN if it may go on in a partition,
+        and not in others."""
+        deadline = Deadline.of(call)
+        topic, row = await subscription_of(self._access, request, deadline)
+        members = group_members(self._access.catalog, topic, row)
+        if any(member.member_id == request.session_id for member, _ in members):
+            await self.groups.remove_member(row.name, request.session_id)
+            return pb.KickSessionResponse()
+        by = call.client_host() or "an unknown address"
+        look = own.KickRequest(
+            subscription_id=row.subscription_id, session_id=request.session_id, message=""
+        )
+        kick = own.KickRequest(
+            subscription_id=row.subscription_id,
+            session_id=request.session_id,
+            message=f"an operator at {by} ended the session (KickSession)",
+        )
+
+        async def ask(group_id: int) -> pb.KickSessionResponse:
+            there = await self._router.ask(group_id, self.views.kick, look, deadline)
+            try:
+                return await self._router.ask(group_id, self.views.kick, kick, deadline)
+            except RequestRefused as refused:
+                # It was there: a first try ended it, whose answer was lost.
+                if refused.reason != "SESSION_NOT_FOUND":
+                    raise
+                return there
+
+        answers = await ask_all(topic.group_ids, ask)
+        refusals = [answer for answer in answers if isinstance(answer, RequestRefused)]
+        others = [refused for refused in refusals if refused.reason != "SESSION_NOT_FOUND"]
+        if len(refusals) == len(answers) and all(one.error.outcome_known for one in refusals):
+            raise (others or refusals)[0]  # nothing was done
+        if others:
+            text = f"the session may go on in some partitions: {others[0]}"
+            raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from others[0]
+        return pb.KickSessionResponse(
+            released_records=sum(
+                answer.released_records
+                for answer in answers
+                if not isinstance(answer, RequestRefused)
+            )
+        )
+
+
+async def subscription_of(
+    access: CatalogAccess, request: Asked, deadline: Deadline
+) -> tuple[Topic, Subscription]:
+    """That the request is about. Raises RequestRefused."""
+    return await access.subscription(
+        request.topic,
+        request.subscription,
+        request.subscription_id if request.HasField("subscription_id") else None,
+        deadline,
+    )
+
+
+async def queue_subscription(
+    access: CatalogAccess, request: Asked, deadline: Deadline
+) -> tuple[Topic, Subscription]:
+    """The same of kind QUEUE."""
+    topic, row = await subscription_of(access, request, deadline)
+    if row.kind is not SubscriptionKind.QUEUE:
+        text = f"{row.name} is of kind STREAM: its consumers hold partitions, not records"
+        raise bad_request("subscription", text)
+    return topic, row

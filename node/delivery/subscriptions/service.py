@@ -1,0 +1,385 @@
+"""AdminService: subscriptions."""
+
+from __future__ import annotations
+
+import logging
+
+from cluster import features
+from cluster.controller import commands as c
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.fan_out import ask_all
+from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
+from node.base.rpc.paging import page
+from node.delivery.subscriptions.consumers import subscription_of
+from node.delivery.subscriptions.partition_pages import chosen_partitions
+from node.delivery.subscriptions.views import SubscriptionViews
+from node.log.read.offsets import Offsets, check_start
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.group_records import group_members, refuse_active_group
+from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.public_rows import subscription_info
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import subscription_settings as settings
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, is_short_name
+from node.store.replica.progress import progress_of
+from quorumq.channel import R
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import TIME_BY_APPENDED, PartitionPosition, StartPosition
+
+logger = logging.getLogger(__name__)
+
+DESCRIBE_S = 2.0  # as with topics: one partition without a leader must not hide the others
+FORGET_S = 2.0
+
+
+class AdminSubscriptions:
+    def __init__(
+        self,
+        *,
+        access: CatalogAccess,
+        router: PartitionRouter,
+        offsets: Offsets,
+        views: SubscriptionViews,
+    ) -> None:
+        self._access = access
+        self._router = router
+        self._offsets = offsets
+        self._views = views
+
+    # --- create ----------------------------------------------------------------------------------
+
+    async def create_subscription(
+        self, request: pb.CreateSubscriptionRequest, call: Call
+    ) -> pb.CreateSubscriptionResponse:
+        """A repeat goes on where the first try stopped: the position of each partition is set
+        once."""
+        deadline = Deadline.of(call)
+        if not is_short_name(request.name):
+            raise RequestRefused(
+                "BAD_NAME",
+                f"{request.name!r} is not a subscription name: 1 to 200 characters of A-Za-z0-9._-",
+            )
+        settings.check(request.config, topic=request.topic)
+        settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())
+        await self._ensure_version(request.config)
+        if request.HasField("start"):
+            check_start("start", request.start)
+        topic = await self._access.topic(request.topic, None, deadline)
+        row = self._access.catalog.subscription_by_name(topic.number, request.name)
+        config = settings.with_stored_filter(request.config, row.settings if row else b"")
+        reply = await self._create(topic, request, config, deadline)
+        row = self._access.catalog.subscription_by_name(topic.number, request.name)
+        if row is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{request.name} was deleted meanwhile")
+        _refuse_other_settings(row, config)
+        await self.begin(topic, row, deadline)
+        return pb.CreateSubscriptionResponse(
+            subscription=subscription_info(topic, row), already_existed=reply is None
+        )
+
+    async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None:
+        """Sets a subscription's first position in every partition that has none yet."""
+        topic = self._access.catalog.topic(topic.number) or topic  # It may have grown meanwhile.
+        # As the catalog has it: a repeat does not begin elsewhere.
+        start = StartPosition.FromString(row.start)
+        kind = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(row.kind))
+        begin = pb.CreateSubscriptionRequest(name=row.subscription_id, config=kind, start=start)
+        answers = await self._router.ask_all(topic.group_ids, self._views.begin, begin, deadline)
+        for answer in answers:
+            if isinstance(answer, RequestRefused):
+                raise RequestRefused(
+                    "OUTCOME_UNKNOWN",
+                    f"{row.name} is created, but not in every partition: {answer}",
+                    retriable=True,
+                ) from answer
+
+    async def _create(
+        self,
+        topic: Topic,
+        request: pb.CreateSubscriptionRequest,
+        config: pb.SubscriptionConfig,
+        deadline: Deadline,
+    ) -> t.SubscriptionCreated | None:
+        """None if it is there already, with whichever settings."""
+        if self._access.catalog.subscription_by_name(topic.number, request.name) is not None:
+            return None
+        await self._check_offset(topic, request.start, deadline)
+        command = t.CreateSubscription(
+            topic_id=topic.topic_id,
+            name=request.name,
+            kind=SubscriptionKind(request.config.kind),
+            settings=settings.stored(config),
+            start=request.start.SerializeToString(),
+        )
+        try:
+            reply = await self._access.command(lambda: command, t.SubscriptionCreated, deadline)
+        except RequestRefused as refused:
+            if refused.reason == "ALREADY_EXISTS":
+                return None
+            raise
+        return None if reply.already_existed else reply
+
+    async def _check_offset(self, topic: Topic, start: StartPosition, deadline: Deadline) -> None:
+        """Before anything is created: a partition that refused it later would stay without the
+        subscription. What is within the range now stays so, the end only rises."""
+        if not start.offset:
+            return
+        queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
+        for result in await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline):
+            if result.HasField("error"):
+                raise RequestRefused.from_error(result.error)
+
+    async def _ensure_version(self, config: pb.SubscriptionConfig) -> None:
+        """Nodes of older software would ignore these settings. Raises RequestRefused."""
+        if config.dead_letter_expired or config.idle_expiry_ms:
+            await self._router.ensure_cluster_version(features.EXPIRY)
+        if settings.uses_selection(config):
+            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
+        if settings.uses_lease_options(config):
+            await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
+
+    # --- alter, delete ---------------------------------------------------------------------------
+
+    async def alter_subscription(
+        self, request: pb.AlterSubscriptionRequest, call: Call
+    ) -> pb.AlterSubscriptionResponse:
+        deadline = Deadline.of(call)
+        refuse_unknown_fields(request.config, "config")
+        topic, row = await self._named(request, deadline)
+        await self._ensure_version(request.config)
+        current = settings.with_defaults(row.kind, row.settings)
+        altered = merged(current, request.config, request.update_mask)
+        settings.refuse_declared_fields(altered, current)
+        await self._access.command(
+            lambda: self.alter_command(row.subscription_id, request),
+            t.SubscriptionAltered,
+            deadline,
+        )
+        row = self._row(row.subscription_id)
+        return pb.AlterSubscriptionResponse(subscription=subscription_info(topic, row))
+
+    def alter_command(
+        self, subscription_id: str, request: pb.AlterSubscriptionRequest
+    ) -> t.AlterSubscription:
+        """Raises RequestRefused SUBSCRIPTION_NOT_FOUND, BAD_CONFIG, BAD_REQUEST,
+        FEATURE_NOT_ENABLED."""
+        row = self._row(subscription_id)
+        old = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(row.kind))
+        old.MergeFromString(row.settings)
+        new = merged(old, request.config, request.update_mask)
+        if new.kind != old.kind:
+            raise settings.bad_config("config.kind", "is fixed at creation")
+        for name in ("ordered_by_key", "message_groups"):
+            if getattr(new, name) != getattr(old, name):
+                raise settings.bad_config(f"config.{name}", "is fixed at creation")
+        settings.check(new, topic=request.topic)
+        return t.AlterSubscription(
+            subscription_id=subscription_id,
+            settings_version=row.settings_version,
+            settings=settings.stored(settings.with_stored_filter(new, row.settings)),
+        )
+
+    async def _named(
+        self,
+        request: pb.AlterSubscriptionRequest
+        | pb.DeleteSubscriptionRequest
+        | pb.DescribeSubscriptionRequest,
+        deadline: Deadline,
+    ) -> tuple[Topic, Subscription]:
+        """That the request is about. Raises RequestRefused."""
+        subscription_id = request.subscription_id if request.HasField("subscription_id") else None
+        return await self._access.subscription(
+            request.topic, request.name, subscription_id, deadline
+        )
+
+    def _row(self, subscription_id: str) -> Subscription:
+        row = self._access.catalog.subscription_by_id(subscription_id)
+        if row is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
+        return row
+
+    async def delete_subscription(
+        self, request: pb.DeleteSubscriptionRequest, call: Call
+    ) -> pb.DeleteSubscriptionResponse:
+        """A partition that does not answer keeps the position for now: nobody can read it any more,
+        for identities are never given again, and its leader drops it
+        (node/store/replica/maintenance.py)."""
+        deadline = Deadline.of(call)
+        topic, row = await self._named(request, deadline)
+        command = t.DeleteSubscription(subscription_id=row.subscription_id)
+        try:
+            await self._access.command(lambda: command, c.Done, deadline)
+        except RequestRefused as refused:
+            # It was there: a first try deleted it, whose answer was lost.
+            if refused.reason != "SUBSCRIPTION_NOT_FOUND":
+                raise
+        forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
+        within = Deadline(min(FORGET_S, deadline.left_s()))
+        answers = await self._router.ask_all(topic.group_ids, self._views.forget, forget, within)
+        for answer in answers:
+            if isinstance(answer, RequestRefused):
+                logger.info(
+                    "a position of the deleted subscription %s is left: %s",
+                    row.subscription_id,
+                    answer,
+                )
+        return pb.DeleteSubscriptionResponse(subscription_id=row.subscription_id)
+
+    # --- seek, purge -----------------------------------------------------------------------------
+
+    async def seek(self, request: pb.SeekRequest, call: Call) -> pb.SeekResponse:
+        """Nothing is moved before it is known where each partition goes. Raises RequestRefused;
+        OUTCOME_UNKNOWN when only some were moved: then the same again moves the others too."""
+        deadline = Deadline.of(call)
+        topic, row = await subscription_of(self._access, request, deadline)
+        await refuse_active_group(self._access, topic, row)
+        queries = _seek_queries(request, topic)
+        results = await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline)
+        for result in results:
+            if result.HasField("error"):
+                raise RequestRefused.from_error(result.error)
+
+        async def ask(result: pb.OffsetResult) -> PartitionPosition:
+            seek = pb.SeekRequest(
+                subscription=row.subscription_id, start=StartPosition(offset=result.offset)
+            )
+            group_id = topic.group_ids[result.partition]
+            return await self._router.ask(group_id, self._views.seek, seek, deadline)
+
+        # Added partitions wait for the older ones, which must therefore have moved back first.
+        answers: dict[int, PartitionPosition | RequestRefused] = {}
+        ends = [topic.initial_partitions, *(growth.partitions for growth in topic.growths)]
+        for end in ends:
+            stage = [one for one in results if one.partition < end and one.partition not in answers]
+            moved = await ask_all(stage, ask)
+            answers.update(zip((one.partition for one in stage), moved, strict=True))
+        positions = _moved(row, [answers[result.partition] for result in results])
+        return pb.SeekResponse(positions=positions)
+
+    async def purge(self, request: pb.PurgeRequest, call: Call) -> pb.PurgeResponse:
+        """The same for all that is stored now."""
+        deadline = Deadline.of(call)
+        topic, row = await subscription_of(self._access, request, deadline)
+        await refuse_active_group(self._access, topic, row)
+        chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)
+        group_ids = [self._router.group_id(topic, partition) for partition in chosen]
+        purge = pb.PurgeRequest(
+            subscription=row.subscription_id, keep_sessions=request.keep_sessions
+        )
+        if request.keep_sessions:
+            await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
+
+        async def ask(group_id: int) -> pb.PurgeResponse:
+            return await self._router.ask(group_id, self._views.purge, purge, deadline)
+
+        purged = _moved(row, await ask_all(group_ids, ask))
+        return pb.PurgeResponse(purged_records=sum(answer.purged_records for answer in purged))
+
+    # --- describe, list --------------------------------------------------------------------------
+
+    async def describe_subscription(
+        self, request: pb.DescribeSubscriptionRequest, call: Call
+    ) -> pb.DescribeSubscriptionResponse:
+        deadline = Deadline.of(call)
+        topic, row = await self._named(request, deadline)
+        within = Deadline(min(DESCRIBE_S, deadline.left_s()))
+        wanted = pb.DescribeSubscriptionRequest(name=row.subscription_id, refresh=request.refresh)
+        chosen = chosen_partitions(topic, request.partitions)
+        group_ids = [topic.group_ids[partition] for partition in chosen]
+        answers = await self._router.ask_all(group_ids, self._views.describe, wanted, within)
+        for at, local in enumerate(
+            map(self._router.local, group_ids) if request.accept_stale else ()
+        ):
+            is_known = local is not None and local.store.machine.queues.get(row.subscription_id)
+            if local is not None and is_known and isinstance(answers[at], RequestRefused):
+                answers[at] = progress_of(local, row.subscription_id)
+        members = group_members(self._access.catalog, topic, row)
+        owners = {n: member.member_id for member, partitions in members for n in partitions}
+        for answer in answers:
+            if not isinstance(answer, RequestRefused) and answer.partition in owners:
+                answer.session_id = owners[answer.partition]
+        return pb.DescribeSubscriptionResponse(
+            subscription=subscription_info(topic, row),
+            partitions=[
+                pb.SubscriptionPartition(partition=partition, error=answer.error)
+                if isinstance(answer, RequestRefused)
+                else answer
+                for partition, answer in zip(chosen, answers, strict=True)
+            ],
+        )
+
+    async def list_subscriptions(
+        self, request: pb.ListSubscriptionsRequest, call: Call
+    ) -> pb.ListSubscriptionsResponse:
+        deadline = Deadline.of(call)
+        if request.topic:
+            topics = [await self._access.topic(request.topic, None, deadline)]
+        else:
+            await self._access.fresh(deadline)
+            topics = sorted(self._access.catalog.topics(), key=lambda topic: topic.name)
+        rows = [
+            (topic, row)
+            for topic in topics
+            for row in self._access.catalog.subscriptions_of(topic.number)
+            if call.may_list(topic.name, row.name)
+        ]
+        # The separator sorts before everything that names are made of.
+        chosen, token = page(
+            rows,
+            lambda pair: f"{pair[0].name}\0{pair[1].name}",
+            size=request.page_size,
+            token=request.page_token,
+        )
+        return pb.ListSubscriptionsResponse(
+            subscriptions=[subscription_info(topic, row) for topic, row in chosen],
+            next_page_token=token,
+        )
+
+
+def _seek_queries(request: pb.SeekRequest, topic: Topic) -> list[pb.OffsetQuery]:
+    """Where each partition goes. Raises RequestRefused BAD_REQUEST, PARTITION_NOT_FOUND."""
+    if request.HasField("start"):
+        check_start("start", request.start)
+    wanted = request.partitions or [pb.SeekPartition(partition=n) for n in range(topic.partitions)]
+    starts: dict[int, StartPosition] = {}
+    for number, one in enumerate(wanted):
+        field = f"partitions[{number}]"
+        if one.partition in starts:
+            raise bad_request(field, f"partition {one.partition} is named twice")
+        if one.HasField("start"):
+            check_start(f"{field}.start", one.start)
+        elif not request.HasField("start"):
+            raise bad_request("start", "is required unless each partition has one of its own")
+        starts[one.partition] = one.start if one.HasField("start") else request.start
+    return [pb.OffsetQuery(partition=n, start=start) for n, start in starts.items()]
+
+
+def _moved(row: Subscription, answers: list[R | RequestRefused]) -> list[R]:
+    """Raises RequestRefused; OUTCOME_UNKNOWN when only some were moved, or may have been."""
+    moved = [answer for answer in answers if not isinstance(answer, RequestRefused)]
+    refusals = [answer for answer in answers if isinstance(answer, RequestRefused)]
+    if not refusals:
+        return moved
+    if not moved and all(refused.error.outcome_known for refused in refusals):
+        raise refusals[0]
+    text = f"{row.name} was moved in {len(moved)} of {len(answers)} partitions: {refusals[0]}"
+    raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from refusals[0]
+
+
+def _refuse_other_settings(row: Subscription, config: pb.SubscriptionConfig) -> None:
+    """Raises RequestRefused ALREADY_EXISTS unless the settings asked for are those that hold."""
+    there = _comparable(settings.with_defaults(row.kind, row.settings))
+    asked = _comparable(settings.with_defaults(config.kind, settings.stored(config)))
+    refuse_others(f"subscription {row.name}", asked=asked, there=there)
+
+
+def _comparable(config: pb.SubscriptionConfig) -> pb.SubscriptionConfig:
+    """What means the same is written the same: some clients send what is off or empty, others leave
+    it out; and topics may be named without their namespace."""
+    for field, value in config.ListFields():
+        if not value:
+            config.ClearField(field.name)
+    if config.dead_letter_topic:
+        config.dead_letter_topic = full_name(config.dead_letter_topic)
+    return config

@@ -1,0 +1,252 @@
+"""A subscription in one partition, as operations that run where the partition is led.
+
+Where a subscription begins is settled when it is created: its first position is written into every
+partition's log then. Were it looked up when somebody first reads, `latest` would skip what was
+stored in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from cluster import features
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, of_reply
+from node.delivery.kafka_groups.model import NO_OFFSET
+from node.delivery.queue.leader.leader_link import FindQueue
+from node.log.read.held_back import await_purge_end
+from node.partition import commands
+from node.store.metadata.objects.group_records import using_group
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.open_transactions import blocking_transaction
+from node.store.replica.progress import progress_of
+from node.v1.consume_pb2 import OpenConsumer
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import messaging_pb2 as messaging
+
+_REFRESH_S = 0.25
+_ASK_S, _ASKED_MAX = 1.0, 2  # of older partitions, for exclusive use
+
+
+class SubscriptionViews:
+    """One per node. `find(group id, subscription id)` the leader of a queue. Requests name the
+    subscription by `name` or `subscription`, which hold its id."""
+
+    def __init__(self, router: PartitionRouter, find: FindQueue) -> None:
+        self._router = router
+        self._find = find
+        answer = pb.SubscriptionPartition
+        self.begin = router.offer(
+            "subscription.begin", pb.CreateSubscriptionRequest, answer, self._begin, changes=True
+        )
+        self.describe = router.offer(
+            "subscription.describe", pb.DescribeSubscriptionRequest, answer, self._describe
+        )
+        self._exclusive = router.offer(
+            "queue.exclusive", pb.DescribeSubscriptionRequest, OpenConsumer, self._exclusive_here
+        )
+        self.forget = router.offer(
+            "subscription.forget", pb.DeleteSubscriptionRequest, answer, _forget, changes=True
+        )
+        self.seek = router.offer(
+            "subscription.seek",
+            pb.SeekRequest,
+            messaging.PartitionPosition,
+            self._seek,
+            changes=True,
+        )
+        self.purge = router.offer(
+            "subscription.purge", pb.PurgeRequest, pb.PurgeResponse, self._purge, changes=True
+        )
+
+    async def _begin(
+        self, local: LocalReplica, request: pb.CreateSubscriptionRequest
+    ) -> pb.SubscriptionPartition:
+        """What is there already stays."""
+        await local.group.read_index()
+        machine, subscription_id = local.store.machine, request.name
+        if machine.positions.get(subscription_id) or machine.queues.get(subscription_id):
+            return progress_of(local, subscription_id)
+        position = _start_offset(local, request.start)
+        catalog = self._router.catalog
+        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        mark, exclusive = None, OpenConsumer()
+        if topic is not None and row is not None and topic.was_added_after(local.partition, row):
+            position = machine.first_offset
+            if using_group(catalog, topic, row) is not None:
+                # The group has committed nothing here, and this mark never replaces a commit.
+                await self._router.ensure_machine_version(local, features.GROUPS)
+                mark = commands.GroupMark(0, 0, NO_OFFSET)
+            elif request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
+                exclusive = await self._inherited_use(local, topic, subscription_id)
+        if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
+            await self._router.ensure_machine_version(local, features.QUEUES)
+            open_queue = commands.OpenQueue(
+                local.store.stamp(),
+                subscription_id,
+                position,
+                exclusive.session_id,
+                exclusive.session_timeout_ms,
+                exclusive.consumer_name,
+            )
+            local.moves_back()
+            await propose(local, open_queue)
+            return progress_of(local, subscription_id)
+        await _commit(local, subscription_id, position, mark=mark)
+        return progress_of(local, subscription_id)
+
+    async def _inherited_use(
+        self, local: LocalReplica, topic: Topic, subscription_id: str
+    ) -> OpenConsumer:
+        """Returns the session that has exclusive use of the queue in older partitions, if any.
+
+        Other consumers could otherwise reach an added partition before that session does.
+        """
+        if self._router.catalog.counters.machine_version < features.INHERITED_USE:
+            return OpenConsumer()
+        request = pb.DescribeSubscriptionRequest(name=subscription_id)
+        for group_id in topic.group_ids[: min(topic.initial_partitions, _ASKED_MAX)]:
+            try:
+                found = await self._router.ask(group_id, self._exclusive, request, Deadline(_ASK_S))
+            except RequestRefused:
+                continue  # The new partition must not depend on the older ones for long.
+            if found.session_id:
+                await self._router.ensure_machine_version(local, features.INHERITED_USE)
+            return found
+        return OpenConsumer()
+
+    async def _exclusive_here(
+        self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
+    ) -> OpenConsumer:
+        _, leader = self._find(local.group_id, request.name)
+        number = leader.queue.session_numbers.get(leader.consumers.census.exclusive_session_id)
+        if number is None:
+            return OpenConsumer()
+        session = leader.queue.sessions[number]
+        return OpenConsumer(
+            session_id=session.session_id,
+            session_timeout_ms=session.timeout_ms,
+            consumer_name=session.consumer_name,
+        )
+
+    async def _describe(
+        self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
+    ) -> pb.SubscriptionPartition:
+        await local.group.read_index()
+        leader = None
+        if request.refresh and local.store.machine.queues.get(request.name):
+            # This node's catalog may not have the subscription yet.
+            with suppress(TimeoutError, RequestRefused):
+                _, leader = self._find(local.group_id, request.name)
+                async with asyncio.timeout(_REFRESH_S):
+                    await leader.refresh()
+        progress = progress_of(local, request.name)
+        if (blocking := blocking_transaction(local)) is not None:
+            progress.blocking_transaction.CopyFrom(blocking)
+        if leader is not None and not leader.has_ended:
+            progress.delayed_records -= leader.scheduler.backlog.due_retry_records
+        return progress
+
+    async def _seek(
+        self, local: LocalReplica, request: pb.SeekRequest
+    ) -> messaging.PartitionPosition:
+        """`start` names an offset."""
+        position, _ = await self._move(local, request.subscription, request.start.offset)
+        return messaging.PartitionPosition(
+            partition=local.partition,
+            position=position,
+            end_offset=local.store.machine.stable_offset,
+        )
+
+    async def _purge(self, local: LocalReplica, request: pb.PurgeRequest) -> pb.PurgeResponse:
+        await local.group.read_index()
+        end = await await_purge_end(local.store)
+        if request.keep_sessions and local.store.machine.queues.get(request.subscription):
+            await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
+            _, leader = self._find(local.group_id, request.subscription)
+            purge = commands.PurgeQueue(local.store.stamp(), request.subscription, end)
+            reply = await propose(local, purge)
+            assert isinstance(reply, commands.QueueSought), f"{reply}"
+            leader.changed()
+            return pb.PurgeResponse(purged_records=reply.passed_records)
+        _, passed = await self._move(local, request.subscription, end)
+        return pb.PurgeResponse(purged_records=passed)
+
+    async def _move(
+        self, local: LocalReplica, subscription_id: str, offset: int
+    ) -> tuple[int, int]:
+        """The position that holds then, and how many records it passes that were not settled."""
+        machine = local.store.machine
+        if machine.queues.get(subscription_id) is not None:
+            _, leader = self._find(local.group_id, subscription_id)
+            seek = commands.SeekQueue(local.store.stamp(), subscription_id, offset)
+            local.moves_back()
+            reply = await propose(local, seek)
+            assert isinstance(reply, commands.QueueSought), f"{reply}"
+            leader.changed()
+            return reply.position, reply.passed_records
+        before = await _move_stream(local, subscription_id, offset)
+        return offset, machine.count_records(before, offset)
+
+
+async def _move_stream(local: LocalReplica, subscription_id: str, offset: int) -> int:
+    """Takes the partition from its owner first, who might commit an older position afterwards. What
+    was the position before."""
+    positions = local.store.machine.positions
+    while (known := positions.get(subscription_id)) is not None:
+        generation, owner = known.generation, positions.owners.get(subscription_id)
+        try:
+            if owner is not None:
+                stamp = local.store.stamp()
+                revoke = commands.AssignPartition(stamp, subscription_id, generation, owner.stream)
+                reply = await propose(local, revoke)
+                assert isinstance(reply, commands.PartitionAssigned), f"{reply}"
+                generation = reply.generation
+            await _commit(local, subscription_id, offset, generation=generation)
+        except RequestRefused as refused:
+            if refused.reason != "STALE_GENERATION":  # somebody got the partition meanwhile
+                raise
+        else:
+            return known.position
+    text = f"partition {local.partition} does not know the subscription yet: create it again"
+    raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+
+
+async def _commit(
+    local: LocalReplica,
+    subscription_id: str,
+    position: int,
+    *,
+    generation: int | None = None,
+    mark: commands.GroupMark | None = None,
+) -> None:
+    commit = commands.PositionCommit(subscription_id, position, generation, mark=mark)
+    local.moves_back()
+    reply = await propose(local, commands.CommitPositions(local.store.stamp(), (commit,)))
+    assert isinstance(reply, commands.PositionsCommitted), f"{reply}"
+    (result,) = reply.results
+    if isinstance(result, commands.CommandRefused):
+        raise of_reply(result)
+
+
+async def _forget(
+    local: LocalReplica, request: pb.DeleteSubscriptionRequest
+) -> pb.SubscriptionPartition:
+    await propose(local, commands.DropPositions(local.store.stamp(), (request.name,)))
+    return pb.SubscriptionPartition(partition=local.partition)
+
+
+def _start_offset(local: LocalReplica, start: messaging.StartPosition) -> int:
+    match start.WhichOneof("at"):
+        case "offset":
+            return start.offset
+        case "earliest":
+            return local.store.machine.first_offset
+        case "time_ms":
+            stable_offset = local.store.machine.stable_offset
+            return min(local.store.offset_appended_at(start.time_ms), stable_offset)
+        case _:
+            return local.store.machine.stable_offset

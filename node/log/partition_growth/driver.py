@@ -1,0 +1,182 @@
+"""Carries out the addition of partitions.
+
+    BeginGrowth in the catalog ──► FenceSlotMap in every partition ──► FinishGrowth in the catalog
+
+The new partitions and the new slot map appear only in the last step. No record can therefore be
+routed by the new map while the old one is still accepted somewhere. Each step may be repeated, and
+the controller's leader completes every growth that it finds begun.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from cluster import features
+from cluster.api import Cluster
+from cluster.controller import commands as c
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.controller.plan import assign_groups
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.log.partition_growth.subscriptions import AddedSubscriptions
+from node.partition.commands import FenceSlotMap, SlotMapFenced
+from node.store.metadata.catalog_access import CatalogAccess, full_limit, public_reason
+from node.store.metadata.partition_router import PartitionRouter, propose, topic_deleted
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.growth import refuse_growth
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.v1 import growth_pb2 as own
+
+logger = logging.getLogger(__name__)
+
+_RETRY_S = 0.1
+
+
+class GrowthDriver:
+    """Begins growths for requests to this node, and finishes all while it leads the controller."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        subscriptions: AddedSubscriptions,
+        tasks: TaskGroup,
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._access = access
+        self._subscriptions = subscriptions
+        self._tasks = tasks
+        self._finishing: set[int] = set()  # topic numbers
+        self._woken = asyncio.Event()
+        self._fence = router.offer(
+            "partition.fence", own.FenceRequest, own.FenceResponse, self._fence_here, relays=True
+        )
+        router.watch_catalog(self._wake)
+        router.watch_leaders(lambda _group_id: self._wake())
+        tasks.start(self._watch(), name="growth")
+
+    async def check(self, topic: Topic, partitions: int) -> None:
+        """Raises RequestRefused unless the topic could grow to this many partitions now."""
+        await self._router.ensure_cluster_version(features.GROWTH)
+        catalog, command = self._access.catalog, self._begin_command(topic, partitions)
+        if (refused := refuse_growth(catalog, topic, partitions, command.assignment)) is not None:
+            limit = full_limit(catalog, command)
+            raise RequestRefused(public_reason(refused.reason), refused.message, limit=limit)
+
+    async def grow(self, topic: Topic, partitions: int, deadline: Deadline) -> None:
+        """Returns when the topic has at least this many partitions. Raises RequestRefused."""
+        while (topic := self._current(topic)).partitions < partitions:
+            if not topic.pending_partitions:
+                await self._begin(topic, partitions, deadline)
+            try:
+                await self._router.next_epoch(topic, deadline)
+            except RequestRefused as refused:
+                if not refused.error.retriable:
+                    raise
+                text = f"partitions are being added to {topic.name}, which will finish by itself"
+                raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from refused
+        await self._subscriptions.open_all(topic, Deadline(min(HOLD_S, deadline.left_s())))
+
+    async def _begin(self, topic: Topic, partitions: int, deadline: Deadline) -> None:
+        # A partition that cannot be fenced would keep the producers of all others waiting.
+        await self._fence_all(topic, 0, deadline)
+        await self._access.command(
+            lambda: self._begin_command(self._current(topic), partitions), c.Done, deadline
+        )
+
+    def _current(self, topic: Topic) -> Topic:
+        if (current := self._access.catalog.topic(topic.number)) is None:
+            raise topic_deleted()
+        return current
+
+    def _begin_command(self, topic: Topic, partitions: int) -> t.BeginGrowth:
+        assignment = self._assignment(topic, partitions)
+        return t.BeginGrowth(topic_id=topic.topic_id, partitions=partitions, assignment=assignment)
+
+    def _assignment(self, topic: Topic, partitions: int) -> tuple[int, ...]:
+        """Chooses nodes for the added partitions. The catalog refuses too few of them."""
+        catalog = self._access.catalog
+        node_ids = [member.node_id for member in catalog.members()]
+        try:
+            return assign_groups(
+                catalog,
+                partitions=max(0, partitions - topic.partitions),
+                replication_factor=topic.replication_factor,
+                rotation=topic.number + topic.partitions,
+                homes=frozenset(filter(self._cluster.has_room, node_ids)),
+                alive=frozenset(filter(self._cluster.is_alive, node_ids)),
+            )
+        except ValueError:
+            return ()
+
+    def _wake(self) -> None:
+        if self._access.catalog.growing_topics():
+            self._woken.set()
+
+    async def _watch(self) -> None:
+        while True:
+            self._woken.clear()
+            for topic in self._access.catalog.growing_topics():
+                if self._is_due_here(topic) and topic.number not in self._finishing:
+                    self._finishing.add(topic.number)
+                    self._tasks.start(self._finish(topic), name=f"grow {topic.name}")
+            await self._woken.wait()
+
+    def _is_due_here(self, topic: Topic) -> bool:
+        current = self._access.catalog.topic(topic.number)
+        leadership = self._router.leadership(CONTROLLER_GROUP_ID)
+        is_pending = current is not None and current.partition_epoch == topic.partition_epoch
+        return is_pending and leadership is not None and leadership[0] == self._router.node_id
+
+    async def _finish(self, topic: Topic) -> None:
+        try:
+            while self._is_due_here(topic):
+                try:
+                    await self._fence_and_publish(topic)
+                except RequestRefused as refused:
+                    logger.info("adding partitions to %s is delayed: %s", topic.name, refused)
+                    await asyncio.sleep(_RETRY_S)
+        finally:
+            self._finishing.remove(topic.number)
+            self._wake()
+
+    async def _fence_and_publish(self, topic: Topic) -> None:
+        epoch = topic.partition_epoch + 1
+        boundaries = await self._fence_all(topic, epoch, Deadline(HOLD_S))
+        await self._access.command(
+            lambda: t.FinishGrowth(
+                topic_id=topic.topic_id,
+                partition_epoch=epoch,
+                boundary_offsets=boundaries,
+                assignment=self._assignment(self._current(topic), topic.pending_partitions),
+            ),
+            c.Done,
+            Deadline(HOLD_S),
+        )
+        with suppress(RequestRefused):
+            logger.info("topic %s has %d partitions", topic.name, self._current(topic).partitions)
+
+    async def _fence_all(self, topic: Topic, epoch: int, deadline: Deadline) -> tuple[int, ...]:
+        """Returns the boundary offset of each partition. Raises RequestRefused."""
+        request = own.FenceRequest(partition_epoch=epoch)
+        boundaries: list[int] = []
+        for answer in await self._router.ask_all(topic.group_ids, self._fence, request, deadline):
+            if isinstance(answer, RequestRefused):
+                text = f"partition {len(boundaries)} of {topic.name}: {answer.error.message}"
+                raise RequestRefused(answer.reason, text) from answer
+            boundaries.append(answer.boundary_offset)
+        return tuple(boundaries)
+
+    async def _fence_here(
+        self, local: LocalReplica, request: own.FenceRequest
+    ) -> own.FenceResponse:
+        await self._router.ensure_machine_version(local, features.GROWTH)
+        reply = await propose(local, FenceSlotMap(local.store.stamp(), request.partition_epoch))
+        assert isinstance(reply, SlotMapFenced), f"{reply!r} to a FenceSlotMap"
+        return own.FenceResponse(boundary_offset=reply.boundary_offset)

@@ -1,0 +1,156 @@
+"""Keeps a subscription out of an added partition until it has finished the earlier records.
+
+A key that moved has its earlier records below the boundary offset of an older partition. Nothing
+here is stored: the answer follows from the subscription's positions, so it also holds after a seek.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Deadline
+from node.base.rpc.fan_out import ask_all
+from node.partition.queues.queue import Queue
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic, TopicGrowth
+from node.store.replica.local import LocalReplica
+from node.v1 import growth_pb2 as own
+
+_ASK_S = 5.0
+_REFRESH_S = 0.25
+_BLOCKERS_MAX = 10_000
+
+_Key = tuple[str, int]  # a subscription's id, and the partition count before a growth
+
+
+class GrowthOrder:
+    """Asks the leaders of older partitions. The partitions of one growth share each inquiry."""
+
+    def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
+        self._router = router
+        self._tasks = tasks
+        self._waiting: dict[_Key, dict[Callable[[bool], None], None]] = {}
+        self._blockers: dict[_Key, int] = {}  # a partition that was behind at the last inquiry
+        self._boundary = router.offer(
+            "subscription.boundary",
+            own.BoundaryRequest,
+            own.BoundaryResponse,
+            _boundary_here,
+            relays=True,
+        )
+
+    def is_added(self, local: LocalReplica) -> bool:
+        topic = self._router.catalog.topic(local.topic)
+        return topic is not None and topic.growth_of(local.partition) is not None
+
+    def inquire(
+        self, local: LocalReplica, subscription_id: str, answer: Callable[[bool], None]
+    ) -> None:
+        """Calls `answer` with whether the subscription may consume this partition."""
+        topic = self._router.catalog.topic(local.topic)
+        growth = None if topic is None else topic.growth_of(local.partition)
+        if topic is None or growth is None:
+            answer(True)
+            return
+        key = subscription_id, len(growth.boundary_offsets)
+        if key not in self._waiting:
+            self._waiting[key] = {}
+            self._tasks.start(self._answer_all(key, topic, growth), name="growth order")
+        self._waiting[key][answer] = None
+
+    async def may_begin(self, local: LocalReplica, subscription_id: str) -> bool:
+        answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+
+        def answer(is_reached: bool) -> None:
+            if not answered.done():
+                answered.set_result(is_reached)
+
+        self.inquire(local, subscription_id, answer)
+        return await answered
+
+    async def _answer_all(self, key: _Key, topic: Topic, growth: TopicGrowth) -> None:
+        """A caller never joins a running inquiry, whose answers may be older than a seek."""
+        while waiting := self._waiting[key]:
+            self._waiting[key] = {}
+            is_reached = await self._are_boundaries_reached(key, topic, growth)
+            for answer in waiting:
+                answer(is_reached)
+        del self._waiting[key]
+
+    async def _are_boundaries_reached(self, key: _Key, topic: Topic, growth: TopicGrowth) -> bool:
+        deadline = Deadline(_ASK_S)
+
+        async def is_reached(partition: int) -> bool:
+            request = own.BoundaryRequest(
+                subscription_id=key[0], boundary_offset=growth.boundary_offsets[partition]
+            )
+            group_id = topic.group_ids[partition]
+            return (await self._router.ask(group_id, self._boundary, request, deadline)).is_reached
+
+        async def behind(partitions: list[int]) -> list[int]:
+            answers = await ask_all(partitions, is_reached)
+            return [p for p, answer in zip(partitions, answers, strict=True) if answer is not True]
+
+        # While one partition is known to be behind, asking the others would only add load.
+        blockers = await behind([self._blockers.pop(key)] if key in self._blockers else [])
+        blockers = blockers or await behind(
+            [p for p, at in enumerate(growth.boundary_offsets) if at]
+        )
+        if blockers:
+            if len(self._blockers) >= _BLOCKERS_MAX:
+                del self._blockers[next(iter(self._blockers))]
+            self._blockers[key] = blockers[0]
+        return not blockers
+
+
+class QueueHold:
+    """Decides for one leader whether a queue of an added partition may lease records yet."""
+
+    def __init__(
+        self, order: GrowthOrder, local: LocalReplica, queue: Queue, wake: Callable[[], None]
+    ) -> None:
+        self._order = order
+        self._local = local
+        self._queue = queue
+        self._wake = wake
+        # These are values of `queue.seeks`, because a seek may return to the earlier records.
+        self._released_at: int | None = None
+        self._asked_at: int | None = None
+
+    def is_held(self) -> bool:
+        """While the queue is held, this starts an inquiry unless one is under way."""
+        if self._released_at != self._queue.seeks and self._asked_at is None:
+            self._asked_at = self._queue.seeks
+            self._order.inquire(self._local, self._queue.subscription_id, self._answered)
+        return self._released_at != self._queue.seeks
+
+    async def refresh(self) -> None:
+        """Waits briefly for a new inquiry, since the last one may be long past."""
+        seeks = self._queue.seeks
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REFRESH_S):
+                if await self._order.may_begin(self._local, self._queue.subscription_id):
+                    self._release(seeks)
+
+    def _answered(self, is_reached: bool) -> None:
+        asked_at, self._asked_at = self._asked_at, None
+        if is_reached:
+            self._release(asked_at)
+
+    def _release(self, seeks: int | None) -> None:
+        if seeks == self._queue.seeks:
+            self._released_at = seeks
+            self._wake()
+
+
+async def _boundary_here(local: LocalReplica, request: own.BoundaryRequest) -> own.BoundaryResponse:
+    machine = local.store.machine
+    # After forced recovery, the log may end below the boundary.
+    boundary = min(request.boundary_offset, machine.redrives.shared_end(machine.next_offset))
+    position = machine.live_offset(machine.done_below(request.subscription_id))
+    # A stream never receives redriven dead letters, and so cannot commit them.
+    is_reached = position >= boundary or machine.redrives.departed.holds_run(position, boundary)
+    return own.BoundaryResponse(is_reached=is_reached)

@@ -1,0 +1,272 @@
+"""The lifecycle of a produced batch of records for one partition, and the limit on pending batches,
+which keeps producers from exhausting the node's memory.
+
+    QUEUED ──► SENT ──► DONE       SENT: a copy is in flight, either proposed locally or forwarded
+      ▲─────────┘                  to the leader's node
+
+A batch goes back to QUEUED when it is certainly not stored, or when storing it again is harmless.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum, auto
+
+from cluster import features
+from node.base.records.compression import COMPRESSED, decompressed
+from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_steps
+from node.base.records.steps import Steps
+from node.partition import commands
+from node.partition.append_runs import run_places
+from node.partition.commands import Append, ProducerSequence, TransactionRef
+from node.partition.dedup import COMMAND_RECORDS_MAX
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica import codec
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import errors_pb2 as pb
+
+# Before features.SHARED_DEDUP each id takes a command. This many are made in one turn of the loop.
+_DIVIDED_RECORDS_MAX = 1_000
+
+
+class State(IntEnum):
+    QUEUED = auto()
+    SENT = auto()
+    DONE = auto()
+
+
+_NEXT = {
+    State.QUEUED: frozenset((State.SENT, State.DONE)),
+    State.SENT: frozenset((State.QUEUED, State.DONE)),
+    State.DONE: frozenset[State](),
+}
+
+
+@dataclass(slots=True)
+class Checked:
+    """Holds the outcome of a batch's check: an error, the parts that replace it, or neither."""
+
+    is_done: bool = False
+    is_awaited: bool = False
+    error: pb.Error | None = None
+    places: Sequence[range] = ()
+    parts: Sequence[bytes] = ()
+
+
+class ProducedBatch:
+    """`answer` is called at most once, with the response. `finished` is called once, when nothing
+    of the batch is kept any more. `answer_by` and `begun_at` are the loop's time.
+
+    `leader_term`: another node sent the batch to here because this one leads in that term; 0 = a
+    client did. `append`: the command that stores it, once it was checked. `in_doubt`: an earlier
+    copy may be stored. `attempt` tells the answers to one copy from those to another.
+    `result_count`: its part of a split answer, which has a result for each record; 0 = it has an
+    answer of its own. `ingested`: the result of validating it, if its sender has done that.
+    `transaction` and `commits` are as in Append."""
+
+    __slots__ = (
+        "_ingested",
+        "_is_repeatable",
+        "answer",
+        "answer_by",
+        "append",
+        "attempt",
+        "batch",
+        "begun_at",
+        "checked",
+        "commits",
+        "expected_next_offset",
+        "finished",
+        "group_id",
+        "in_doubt",
+        "is_paced",
+        "leader_term",
+        "partition",
+        "partition_epoch",
+        "producer",
+        "request_id",
+        "result_count",
+        "size",
+        "state",
+        "topic",
+        "transaction",
+    )
+
+    def __init__(
+        self,
+        *,
+        topic: Topic,
+        partition: int,
+        group_id: int,
+        batch: bytes | memoryview,
+        answer: Callable[[wire.ProduceResponse], None],
+        finished: Callable[[], None],
+        begun_at: float,
+        answer_by: float = 0.0,
+        producer: ProducerSequence | None = None,
+        expected_next_offset: int | None = None,
+        request_id: int = 0,
+        leader_term: int = 0,
+        is_paced: bool = False,
+        in_doubt: bool = False,
+        result_count: int = 0,
+        partition_epoch: int = 0,
+        ingested: Ingested | None = None,
+    ) -> None:
+        self.topic = topic
+        self.partition = partition
+        self.partition_epoch = partition_epoch  # of the slot map that chose it; 0 is not checked
+        self.group_id = group_id
+        self.batch = batch
+        self.size = len(batch)
+        self.producer = producer
+        self.transaction: TransactionRef | None = None
+        self.commits = False
+        self.expected_next_offset = expected_next_offset
+        self.request_id = request_id
+        self.leader_term = leader_term
+        self.answer = answer
+        self.finished = finished
+        self.answer_by = answer_by
+        self.begun_at = begun_at
+        self.state = State.QUEUED
+        self.append: Append | None = None
+        self.is_paced = is_paced  # It waits until no other batch is under way.
+        self.attempt = 0
+        self.in_doubt = in_doubt
+        self._is_repeatable: bool | None = None  # not known yet
+        self.result_count = result_count
+        self._ingested = ingested
+        self.checked: Checked | None = None  # This is set while and after the leader checks it.
+
+    def enter(self, state: State) -> None:
+        assert state in _NEXT[self.state], f"a batch goes from {self.state} to {state}"
+        self.state = state
+
+    def check(self, machine_version: int) -> Steps[list[range]]:
+        """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
+        to divide it into. Raises BatchRefused."""
+        allows_protocol_data = machine_version >= features.PROTOCOLS
+        if self._ingested is not None and allows_protocol_data:
+            whole, ids = self._ingested
+        else:
+            whole, ids = yield from ingest_steps(
+                self.batch,
+                settings_of(self.topic).limits,
+                has_producer=self.producer is not None,
+                allows_protocol_data=allows_protocol_data,
+            )
+            self._check_ids(whole, ids)
+        count, is_shared = whole.record_count, machine_version >= features.SHARED_DEDUP
+        if self.transaction is not None:
+            if any(ids):  # The id of an aborted record would suppress its retry.
+                text = "records in a transaction cannot have a dedup_id"
+                raise BatchRefused(commands.Reason.BAD_REQUEST, text)
+            whole.transaction, whole.commits = self.transaction, self.commits
+        elif count > 1 and any(ids):
+            step = COMMAND_RECORDS_MAX if is_shared else _DIVIDED_RECORDS_MAX
+            if count > step:
+                return [range(first, min(first + step, count)) for first in range(0, count, step)]
+            if not is_shared:
+                return list(run_places(ids))
+            whole.dedup_ids = tuple(ids)
+            if whole.features & COMPRESSED:  # Readers cut the skipped records out.
+                whole.batch = decompressed(bytes(whole.batch))
+                whole.features &= ~COMPRESSED
+        elif ids:
+            whole.dedup_id = ids[0]
+        whole.producer, whole.expected_next_offset = self.producer, self.expected_next_offset
+        self.append = whole
+        return []
+
+    def is_repeatable(self) -> bool:
+        """Whether storing it again, after it may have been stored, changes nothing."""
+        if self.producer is not None:
+            return True
+        if self.append is not None:
+            return all(self.append.dedup_ids or (self.append.dedup_id,))
+        if self._is_repeatable is None:
+            # Asked of all that is under way when a leader is lost, so nothing is split for it.
+            try:
+                limits = settings_of(self.topic).limits
+                whole, dedup_ids = ingest(self.batch, limits, has_producer=False)
+                self._check_ids(whole, dedup_ids)
+                self._is_repeatable = bool(dedup_ids) and all(dedup_ids)
+            except BatchRefused:
+                self._is_repeatable = True  # it will be refused again
+        return self._is_repeatable
+
+    def _check_ids(self, whole: Append, dedup_ids: Sequence[bytes]) -> None:
+        if whole.record_count > 1 and any(dedup_ids) and self.expected_next_offset is not None:
+            raise BatchRefused(
+                commands.Reason.BAD_REQUEST, "expected_next_offset with several dedup ids"
+            )
+
+    def request(self) -> wire.ProduceRequest:
+        """What another node is sent."""
+        request = wire.ProduceRequest(
+            topic=self.topic.name,
+            topic_id=self.topic.topic_id,
+            partition=self.partition,
+            batch=bytes(self.batch),
+            expected_next_offset=self.expected_next_offset,
+            partition_epoch=self.partition_epoch or None,
+        )
+        if self.producer is not None:
+            request.producer.producer_id = self.producer.producer_id
+            request.producer.epoch = self.producer.epoch
+            request.producer.base_sequence = self.producer.base_sequence
+            request.producer.sequence_rules = self.producer.rules
+            if self.transaction is not None:
+                request.producer.transaction = codec.encode_transaction(self.transaction)
+                request.producer.commits_transaction = self.commits
+        return request
+
+
+class Budget:
+    """So many bytes and requests at most; one request always fits into an empty budget."""
+
+    def __init__(self, *, bytes_max: int, requests_max: int = 1 << 30) -> None:
+        self.bytes_max = bytes_max
+        self.requests_max = requests_max
+        self.bytes = 0
+        self.requests = 0
+        self._waiting: list[asyncio.Future[None]] = []
+
+    def fits(self, size: int) -> bool:
+        if not self.requests:
+            return True
+        return self.bytes + size <= self.bytes_max and self.requests < self.requests_max
+
+    def take(self, size: int) -> None:
+        self.bytes += size
+        self.requests += 1
+
+    def add(self, size: int) -> None:
+        """A request that was taken turns out to need so much more. That may exceed the budget: then
+        nothing else is taken until there is room."""
+        self.bytes += size
+
+    def give(self, size: int) -> None:
+        self.bytes -= size
+        self.requests -= 1
+        assert self.bytes >= 0, f"{size} bytes given back, {self.bytes} are left"
+        if self._waiting:
+            waiting, self._waiting = self._waiting, []
+            for waiter in waiting:
+                if not waiter.done():
+                    waiter.set_result(None)
+
+    async def empty(self) -> None:
+        """Returns when nothing is taken."""
+        while self.requests:
+            await self.given()
+
+    async def given(self) -> None:
+        """Returns after something was given back."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(waiter)
+        await waiter

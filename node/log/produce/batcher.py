@@ -1,0 +1,477 @@
+"""Sends the publisher's records to one partition, one batch at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+from cluster.api import ControllerUnavailable
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.records.batches import batch_of
+from node.base.records.ingest import BatchLimits, BatchRefused, Ingested, ingest, ingest_steps
+from node.base.records.steps import Steps, in_turns
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.log.produce.batch import Budget, ProducedBatch
+from node.log.produce.fan_out_window import FanOutWindow, WindowPlace
+from node.log.produce.overflow import Overflow, overflow_of
+from node.log.produce.publications import (
+    RECORD_OVERHEAD_BYTES,
+    Outcome,
+    PendingRecord,
+    PublishedRecord,
+)
+from node.log.produce.service import ProduceService, draining
+from node.partition.commands import ProducerSequence
+from node.store.metadata.partition_router import topic_deleted
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.producer_ids import ProducerIds
+from node.store.metadata.topics.tables import TopicTables
+from node.store.metadata.topics.topic_settings import settings_of
+from node.v1 import wire_pb2 as wire
+
+RECORDS_MAX = 1_000
+BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
+
+# The partition has stored no copy of the batch, and no longer follows this producer's sequence.
+_IDENTITY_LOST = frozenset({"PRODUCER_EXPIRED", "PRODUCER_FENCED", "SEQUENCE_GAP"})
+_IDENTITIES_PER_BATCH_MAX = 3
+# One record may be the cause of these.
+_BAD_CONTENT = frozenset(
+    {"RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH", "FEATURE_NOT_ENABLED"}
+)
+# A batch's own refusal says more than a caller's timeout, so it must come first.
+_ANSWER_MARGIN_S = 0.01
+_DISK_RETRY_S = 0.5
+_GATHER_S_PER_CALL, _GATHER_S_MAX = 0.001, 0.01
+_CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
+
+
+class _Shipment:
+    """Holds the records of the batch in flight. `response` is the answer to its latest attempt."""
+
+    __slots__ = ("answer_by", "data", "identities", "ingested", "records", "response", "topic")
+
+    def __init__(
+        self, topic: Topic, records: list[PendingRecord], data: bytes, ingested: Ingested
+    ) -> None:
+        self.topic = topic
+        self.records = records
+        self.data = data
+        self.ingested: Ingested | None = ingested  # Only the first attempt may use it.
+        self.answer_by = 0.0
+        self.identities = 0  # that it has been sent with
+        self.response: wire.ProduceResponse | None = None
+
+    def answered(self, response: wire.ProduceResponse) -> None:
+        self.response = response
+
+
+class PartitionBatcher:
+    """Collects records while a batch is in flight, and sends them in order as the next batch.
+
+    A batch can be repeated after a failover, because it has the batcher's producer identity, or
+    because each of its records has a dedup id. The two kinds are not mixed: records with ids are
+    checked one by one, and refusing one would break the sequence of those behind it.
+
+    Without `producer_ids` it has no identity, and a failover may leave an outcome unknown.
+
+    A batch that nothing delays is sent and answered by plain calls. Only waiting takes a task.
+    """
+
+    def __init__(
+        self,
+        topic_number: int,
+        partition: int,
+        *,
+        catalog: TopicTables,
+        produce: ProduceService,
+        producer_ids: ProducerIds | None,
+        tasks: TaskGroup,
+        node_budget: Budget,
+        sending_budget: Budget,
+        window: FanOutWindow,
+        bytes_max: int,
+    ) -> None:
+        self.budget = Budget(bytes_max=bytes_max)
+        self._topic_number = topic_number
+        self._partition = partition
+        self._catalog = catalog
+        self._produce = produce
+        self._producer_ids = producer_ids
+        self._tasks = tasks
+        self._node_budget = node_budget
+        # The copies of a routed message share their bytes only until they are put into batches.
+        self._sending_budget = sending_budget
+        self._window = window
+        self._place: WindowPlace | None = None
+        self._direct_records = 0  # are unanswered and not copies of a wide fan-out
+        self._waiting: deque[PendingRecord] = deque()
+        self._is_busy = False  # `_advance` is running, or will be called again
+        self._is_sending = False  # The send queue has not returned from taking a batch.
+        self._producer_id = 0  # 0 means that the next batch needs a new one
+        self._sequence = 0
+        self._records_max = RECORDS_MAX  # of the next batch
+        self._checked: _Shipment | None = None  # see _check_slowly
+        self._is_waiting_for_disk = False
+        self._gathering: asyncio.Handle | None = None  # see `_gather`
+        self._expected = 0
+        self._loop = asyncio.get_running_loop()
+
+    def add(self, record: PendingRecord) -> None:
+        """The caller must `flush` after its last record."""
+        size = len(record.data) + RECORD_OVERHEAD_BYTES
+        self.budget.take(size)
+        self._node_budget.take(size)
+        self._waiting.append(record)
+        if record.publication.fan_out is None:
+            self._direct_records += 1
+            if self._place is not None and not self._place.admitted.done():
+                self._place.admitted.set_result(None)  # It must not wait for others' copies.
+
+    def refuse_waiting(self, why: RequestRefused) -> None:
+        while self._waiting:
+            self._finish(self._waiting.popleft(), why)
+
+    def flush(self) -> None:
+        """Sends the waiting records now, unless they have to wait for an earlier batch."""
+        if self._gathering is not None and len(self._waiting) >= self._expected:
+            self._gathering.cancel()
+            self._advance()
+        elif not self._is_busy:
+            self._advance()
+
+    def _gather(self, calls: int) -> None:
+        """Holds the next batch briefly, until as many calls wait as have just overlapped.
+
+        gRPC hands over one call every few turns of the event loop. Without this, a backlog of
+        calls would be stored almost one by one.
+        """
+        self._is_busy, self._expected = True, calls
+        wait_s = min(_GATHER_S_MAX, _GATHER_S_PER_CALL * calls)
+        self._gathering = self._loop.call_later(wait_s, self._advance)
+
+    def _advance(self) -> None:
+        self._is_busy, self._gathering = True, None
+        while self._waiting:
+            topic = self._catalog.topic(self._topic_number)
+            if topic is None or topic.is_hidden:
+                self.refuse_waiting(topic_deleted())
+            elif self._place is None and not self._direct_records:
+                fan_out = self._waiting[0].publication.fan_out
+                group_id = topic.group_ids[self._partition]
+                self._place = self._window.enter(fan_out, group_id, self._next_bytes)
+                self._place.admitted.add_done_callback(lambda _: self._advance())
+                return
+            elif not self._sending_budget.fits(1):
+                self._wait(self._sending_budget.given(), self._advance)
+                return
+            elif records := self._take(limits := settings_of(topic).limits):
+                self._store(topic, records, limits)
+                return
+        self._rest()
+
+    def _rest(self) -> None:
+        self._leave_window()
+        self._set_waiting_for_disk(False)
+        self._is_busy = False
+
+    def _wait(self, work: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
+        """Runs `work` in a task, and continues with `then` unless the node is stopping."""
+
+        def ended(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and task.exception() is None:
+                then()
+
+        try:
+            self._tasks.start(work, name="publish").add_done_callback(ended)
+        except TaskGroupClosing:
+            self.refuse_waiting(draining())
+
+    def _next_bytes(self) -> int:
+        first_bytes = len(self._waiting[0].data) if self._waiting else 0
+        return min(self.budget.bytes, max(BATCH_BYTES_MAX, first_bytes))
+
+    def _leave_window(self) -> None:
+        if self._place is not None:
+            self._window.leave(self._place)
+            self._place = None
+
+    def _set_waiting_for_disk(self, is_waiting: bool) -> None:
+        """Occupies the whole budget meanwhile, so that callers wait for room."""
+        if is_waiting != self._is_waiting_for_disk:
+            self._is_waiting_for_disk = is_waiting
+            (self.budget.take if is_waiting else self.budget.give)(self.budget.bytes_max)
+
+    def _take(self, limits: BatchLimits) -> list[PendingRecord]:
+        """Removes the records of the next batch, and drops those that nobody waits for."""
+        records: list[PendingRecord] = []
+        room = min(BATCH_BYTES_MAX, limits.batch_bytes_max)
+        records_max, self._records_max = self._records_max, RECORDS_MAX
+        while self._waiting and len(records) < records_max:
+            record = self._waiting[0]
+            if record.publication.is_over:
+                self._finish(self._waiting.popleft(), None)
+                continue
+            room -= len(record.data)
+            if records and (room < 0 or not _can_merge(records[0], record)):
+                break
+            records.append(self._waiting.popleft())
+        return records
+
+    def _store(self, topic: Topic, records: list[PendingRecord], limits: BatchLimits) -> None:
+        """Gives each record an outcome or returns it to the front of the batcher, and advances."""
+        shipment, self._checked = self._checked, None
+        try:
+            if shipment is None or shipment.records != records or shipment.topic != topic:
+                data = batch_of([record.data for record in records])
+                # Checking the merged batch costs little more than checking one record.
+                steps = ingest_steps(data, limits, has_producer=False)
+                next(steps)
+                self._wait(self._check_slowly(topic, records, data, steps), self._advance)
+                return
+        except StopIteration as end:
+            shipment = _Shipment(topic, records, data, end.value)
+        except BatchRefused as refused:
+            self._leave_window()
+            self._wait(self._isolate(records, refused_of(refused), limits), self._advance)
+            return
+        for record in records:
+            publication = record.publication
+            publication.in_flight.add(record.place)
+            if publication.answer_by > shipment.answer_by:
+                shipment.answer_by = publication.answer_by
+        shipment.answer_by -= _ANSWER_MARGIN_S
+        self._sending_budget.take(len(shipment.data))
+        self._send(shipment)
+
+    def _send(self, shipment: _Shipment) -> None:
+        """Makes one attempt, which ends in `_stored` or `_refused`."""
+        topic, first, producer = shipment.topic, shipment.records[0], None
+        if self._producer_ids is not None and not first.has_dedup_id:
+            if not self._producer_id:
+                identify = partial(self._identify, self._producer_ids, shipment.answer_by)
+                self._send_after(identify, shipment)
+                return
+            producer = ProducerSequence(self._producer_id, 1, self._sequence)
+        batch = ProducedBatch(
+            topic=topic,
+            partition=self._partition,
+            partition_epoch=first.publication.partition_epoch,
+            group_id=topic.group_ids[self._partition],
+            batch=shipment.data,
+            producer=producer,
+            ingested=shipment.ingested,
+            answer=shipment.answered,
+            finished=partial(self._attempt_ended, shipment),
+            begun_at=self._loop.time(),
+            answer_by=shipment.answer_by,
+        )
+        self._is_sending = True
+        is_taken = self._produce.offer(batch)
+        self._is_sending = False
+        if is_taken:
+            shipment.ingested = None
+            shipment.identities += producer is not None
+        else:
+            # The publisher has accepted these records, and some of its callers cannot retry.
+            self._send_after(partial(self._produce.room_for, batch), shipment)
+
+    def _send_after(self, work: Callable[[], Awaitable[None]], shipment: _Shipment) -> None:
+        def ended(task: asyncio.Task[RequestRefused | None]) -> None:
+            if task.cancelled():
+                self._refused(shipment, draining())
+            elif (refused := task.result()) is not None:
+                self._refused(shipment, refused)
+            else:
+                self._send(shipment)
+
+        try:
+            self._tasks.start(_refusal_of(work), name="publish").add_done_callback(ended)
+        except TaskGroupClosing:
+            self._loop.call_soon(self._refused, shipment, draining())
+
+    async def _identify(self, ids: ProducerIds, answer_by: float) -> None:
+        try:
+            timeout_ms = max(1, int((answer_by - self._loop.time()) * 1000))
+            self._producer_id = await ids.next(timeout_ms=timeout_ms)
+        except ControllerUnavailable as error:
+            raise RequestRefused("NO_LEADER", str(error)) from error
+        self._sequence = 0
+
+    def _attempt_ended(self, shipment: _Shipment) -> None:
+        response = shipment.response
+        assert response is not None, "the publisher never drops a batch"
+        if self._is_sending or response.results or response.HasField("error"):
+            # The send queue may be in the middle of its work, and must not be entered again.
+            self._loop.call_soon(self._answered, shipment, response)
+        else:
+            self._stored(shipment, response)
+
+    def _answered(self, shipment: _Shipment, response: wire.ProduceResponse) -> None:
+        if not response.HasField("error"):
+            self._stored(shipment, response)
+            return
+        refused = RequestRefused.from_error(response.error)
+        is_lost = refused.reason in _IDENTITY_LOST
+        if shipment.identities and (is_lost or not refused.error.outcome_known):
+            # With the same sequence, the next batch could be taken for a repeat of this one.
+            self._producer_id = 0
+        if shipment.identities and is_lost:
+            if refused.error.already_stored:
+                refused = RequestRefused("OUTCOME_UNKNOWN", refused.error.message)
+            elif shipment.identities < _IDENTITIES_PER_BATCH_MAX:
+                self._send(shipment)
+                return
+            else:
+                refused = RequestRefused("NO_LEADER", "the partition accepts no new producer")
+        self._refused(shipment, refused)
+
+    def _stored(self, shipment: _Shipment, response: wire.ProduceResponse) -> None:
+        records = shipment.records
+        if shipment.identities:
+            self._sequence += len(records)
+        self._sending_budget.give(len(shipment.data))
+        for record, outcome in zip(records, _outcomes(response, records), strict=True):
+            self._finish(record, outcome)
+        self._rest()
+        calls = len(records) + len(self._waiting)
+        if self._producer_ids is None and 1 < calls <= RECORDS_MAX:
+            self._gather(calls)
+        elif self._waiting:
+            self._is_busy = True
+            self._loop.call_soon(self._advance)
+
+    def _refused(self, shipment: _Shipment, failure: RequestRefused) -> None:
+        records = shipment.records
+        self._sending_budget.give(len(shipment.data))
+        self._leave_window()
+        if failure.reason == "DISK_FULL" and failure.error.outcome_known:
+            self._keep_for_disk(records, failure)
+            if self._is_waiting_for_disk:
+                self._wait(asyncio.sleep(_DISK_RETRY_S), self._advance)
+                return
+        else:
+            self._set_waiting_for_disk(False)
+            # The leader may know of newer settings. Either all records have dedup ids, or none.
+            if failure.reason in _BAD_CONTENT and failure.error.feature != "dedup_id":
+                limits = settings_of(shipment.topic).limits
+                self._wait(self._isolate(records, failure, limits), self._advance)
+                return
+            if (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
+                self._split(records, overflow, failure)
+            else:
+                self._fail(records, RequestRefused.from_error(failure.error))
+        self._advance()
+
+    async def _check_slowly(
+        self, topic: Topic, records: list[PendingRecord], data: bytes, steps: Steps[Ingested]
+    ) -> None:
+        """Finishes the check of a costly batch, and returns its records to the front."""
+        try:
+            self._checked = _Shipment(topic, records, data, await in_turns(steps))
+        except BatchRefused as refused:
+            self._leave_window()
+            await self._isolate(records, refused_of(refused), settings_of(topic).limits)
+            return
+        self._records_max = len(records)
+        for record in reversed(records):
+            self._put_back(record)
+
+    async def _isolate(
+        self, records: list[PendingRecord], refused: RequestRefused, limits: BatchLimits
+    ) -> None:
+        """Fails the invalid records of a refused batch. If there are none, each is sent alone."""
+        if len(records) == 1:
+            self._finish(records[0], RequestRefused.from_error(refused.error))
+            await asyncio.sleep(0)
+            return
+        refusals = []
+        for number, record in enumerate(records):
+            if not number % _CHECKED_AT_ONCE_MAX:
+                await asyncio.sleep(0)
+            refusals.append(_refusal(batch_of([record.data]), limits))
+        has_culprit = any(refusals)
+        for record, refusal in zip(reversed(records), reversed(refusals), strict=True):
+            if refusal is not None:
+                self._finish(record, refusal)
+            else:
+                record.is_alone = not has_culprit
+                self._put_back(record)
+
+    def _split(self, records: list[PendingRecord], overflow: Overflow, why: RequestRefused) -> None:
+        """Fails only the records that a full queue has refused, and sends the others again."""
+        self._fail(records[: overflow.refused], RequestRefused.from_error(why.error))
+        self._records_max = overflow.fitting or RECORDS_MAX
+        for record in reversed(records[overflow.refused :]):
+            self._put_back(record)
+
+    def _keep_for_disk(self, records: list[PendingRecord], why: RequestRefused) -> None:
+        """Fails the records that cannot wait, and sends the others again after a pause."""
+        # The margin lets a record fail with this reason instead of its caller's timeout.
+        retry_at = asyncio.get_running_loop().time() + 2 * _DISK_RETRY_S
+        refused, waiting = RequestRefused.from_error(why.error), len(self._waiting)
+        for record in reversed(records):
+            if record.publication.waits_for_disk and record.publication.answer_by > retry_at:
+                self._put_back(record)
+            else:
+                self._finish(record, refused)
+        self._set_waiting_for_disk(len(self._waiting) > waiting)
+
+    def _put_back(self, record: PendingRecord) -> None:
+        """Returns a record that was not stored to the front of the batcher."""
+        record.publication.in_flight.discard(record.place)
+        self._waiting.appendleft(record)
+
+    def _fail(self, records: Sequence[PendingRecord], why: RequestRefused) -> None:
+        for record in records:
+            self._finish(record, why)
+
+    def _finish(self, record: PendingRecord, outcome: Outcome | None) -> None:
+        size = len(record.data) + RECORD_OVERHEAD_BYTES
+        self.budget.give(size)
+        self._node_budget.give(size)
+        self._direct_records -= record.publication.fan_out is None
+        if outcome is not None:
+            record.publication.set_outcome(record.place, outcome)
+
+
+def _can_merge(first: PendingRecord, other: PendingRecord) -> bool:
+    if first.publication.partition_epoch != other.publication.partition_epoch:
+        return False
+    return first.has_dedup_id == other.has_dedup_id and not (first.is_alone or other.is_alone)
+
+
+async def _refusal_of(work: Callable[[], Awaitable[None]]) -> RequestRefused | None:
+    try:
+        await work()
+    except RequestRefused as refused:
+        return RequestRefused.from_error(refused.error)
+    return None
+
+
+def _refusal(batch: bytes, limits: BatchLimits) -> RequestRefused | None:
+    try:
+        ingest(batch, limits, has_producer=False)
+    except BatchRefused as refused:
+        return refused_of(refused)
+    return None
+
+
+def _outcomes(response: wire.ProduceResponse, records: Sequence[PendingRecord]) -> list[Outcome]:
+    if response.results:
+        return [
+            RequestRefused.from_error(result.error)
+            if result.HasField("error")
+            else PublishedRecord(
+                result.partition, result.offset, result.append_time_ms, result.duplicate
+            )
+            for result in response.results
+        ]
+    # Here `response.duplicate` only means that the batcher's own batch was repeated.
+    partition, first, at_ms = response.partition, response.base_offset, response.append_time_ms
+    return [
+        PublishedRecord(partition, first + n, at_ms, duplicate=False) for n in range(len(records))
+    ]

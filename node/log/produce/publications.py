@@ -1,0 +1,159 @@
+"""Tracks the records of one call to the publisher until each has an outcome."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable
+from math import inf
+from typing import NamedTuple, cast
+
+from node.base.rpc.errors import RequestRefused
+
+# The budgets count this much for the objects that track a record.
+RECORD_OVERHEAD_BYTES = 512
+
+
+class PublishedRecord(NamedTuple):
+    """Tells where a record is stored. A `duplicate` has the dedup id of an earlier record, whose
+    offset and time these are."""
+
+    partition: int
+    offset: int
+    append_time_ms: int
+    duplicate: bool
+
+
+Outcome = PublishedRecord | RequestRefused
+
+
+class Publication:
+    """Collects the outcomes of one call, until `answer_by` in the event loop's time.
+
+    `is_over` means that the caller has stopped waiting.
+    """
+
+    __slots__ = (
+        "_done",
+        "_missing",
+        "_outcomes",
+        "_timeouts",
+        "answer_by",
+        "fan_out",
+        "in_flight",
+        "is_over",
+        "partition_epoch",
+        "waits_for_disk",
+    )
+
+    def __init__(
+        self,
+        record_count: int,
+        answer_by: float,
+        partition_epoch: int,
+        timeouts: PublicationTimeouts,
+        *,
+        waits_for_disk: bool = False,
+        fan_out: Hashable = None,
+    ) -> None:
+        self.fan_out = fan_out  # names the wide fan-out of which these records are copies
+        self.waits_for_disk = waits_for_disk
+        self.partition_epoch = partition_epoch  # of the slot map that routed the records
+        self.answer_by = answer_by
+        self.in_flight: set[int] = set()  # the places of the records that may be stored
+        self.is_over = False
+        self._outcomes: list[Outcome | None] = [None] * record_count
+        self._missing = record_count
+        self._done: Callable[[list[Outcome]], None] | None = None
+        self._timeouts = timeouts
+        timeouts.add(self)
+
+    def set_outcome(self, place: int, outcome: Outcome) -> None:
+        if not self.is_over:
+            self._outcomes[place] = outcome
+            self._missing -= 1
+            if not self._missing:
+                self._end()
+
+    def time_out(self) -> None:
+        for place, outcome in enumerate(self._outcomes):
+            if outcome is None:
+                self.set_outcome(place, self._timed_out(place))
+
+    async def outcomes(self) -> list[Outcome]:
+        answered: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
+        self.report_to(lambda outcomes: None if answered.done() else answered.set_result(outcomes))
+        try:
+            return await answered
+        except asyncio.CancelledError:
+            if not self.is_over:
+                self._end()
+            raise
+
+    def report_to(self, done: Callable[[list[Outcome]], None]) -> None:
+        """Is the alternative to `outcomes` for callers without a task. `done` is never called
+        before this method has returned."""
+        if self.is_over:
+            asyncio.get_running_loop().call_soon(done, cast("list[Outcome]", self._outcomes))
+        else:
+            self._done = done
+
+    def _end(self) -> None:
+        self.is_over = True
+        self._timeouts.remove(self)
+        done, self._done = self._done, None
+        if done is not None:
+            done(cast("list[Outcome]", self._outcomes))
+
+    def _timed_out(self, place: int) -> RequestRefused:
+        if place in self.in_flight:
+            return RequestRefused("OUTCOME_UNKNOWN", "the leader did not answer in time")
+        return RequestRefused("NO_LEADER", "the partition did not accept records in time")
+
+
+class PublicationTimeouts:
+    """Ends publications at their deadlines.
+
+    Nearly all are answered long before that, so they share one timer for the earliest deadline.
+    Only those that are still open when it fires get timers of their own.
+    """
+
+    def __init__(self) -> None:
+        self._recent: dict[Publication, None] = {}
+        self._timers: dict[Publication, asyncio.Handle] = {}
+        self._shared: asyncio.Handle | None = None
+        self._shared_at = inf
+
+    def add(self, publication: Publication) -> None:
+        self._recent[publication] = None
+        if publication.answer_by < self._shared_at:
+            if self._shared is not None:
+                self._shared.cancel()
+            self._shared_at = publication.answer_by
+            self._shared = asyncio.get_running_loop().call_at(self._shared_at, self._start_timers)
+
+    def remove(self, publication: Publication) -> None:
+        if publication in self._recent:
+            del self._recent[publication]
+        else:
+            self._timers.pop(publication).cancel()
+
+    def _start_timers(self) -> None:
+        loop = asyncio.get_running_loop()
+        for publication in self._recent:
+            self._timers[publication] = loop.call_at(publication.answer_by, publication.time_out)
+        self._recent, self._shared, self._shared_at = {}, None, inf
+
+
+class PendingRecord:
+    """Holds one serialized record. If `is_alone`, it must not share a batch."""
+
+    __slots__ = ("data", "has_dedup_id", "is_alone", "place", "publication")
+
+    def __init__(
+        self, publication: Publication, place: int, data: bytes, *, has_dedup_id: bool
+    ) -> None:
+        self.publication = publication
+        self.place = place
+        self.data = data
+        self.has_dedup_id = has_dedup_id
+        self.is_alone = False

@@ -1,0 +1,293 @@
+"""Merges the records that protocol adapters publish one by one into batches per partition."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from cluster import features
+from cluster.api import RandomSource
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
+from node.log.produce.batch import Budget
+from node.log.produce.batcher import PartitionBatcher
+from node.log.produce.fan_out_window import FanOutWindow
+from node.log.produce.publications import (
+    RECORD_OVERHEAD_BYTES,
+    Outcome,
+    PendingRecord,
+    Publication,
+    PublicationTimeouts,
+)
+from node.log.produce.service import ProduceService, draining
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.producer_ids import ProducerIds
+from quorumq.v1.records_pb2 import Record
+
+_BATCHERS_PRUNED_MIN = 64
+
+
+class Publisher:
+    """Serves all connections of a node, with one `PartitionBatcher` for each partition in use.
+
+    Unanswered records may take `bytes_max` in all, and `partition_bytes_max` for one partition,
+    so that a partition without a leader leaves room for the others.
+    """
+
+    def __init__(
+        self,
+        *,
+        router: PartitionRouter,
+        produce: ProduceService,
+        producer_ids: ProducerIds,
+        random: RandomSource,
+        tasks: TaskGroup,
+        bytes_max: int,
+        partition_bytes_max: int,
+    ) -> None:
+        self._router = router
+        self._producer_ids = producer_ids
+        self._timeouts = PublicationTimeouts()
+        self._random = random
+        self._tasks = tasks
+        self._budget = Budget(bytes_max=bytes_max)
+        self.window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
+        self._new_batcher = partial(
+            PartitionBatcher,
+            catalog=router.catalog,
+            produce=produce,
+            tasks=tasks,
+            node_budget=self._budget,
+            sending_budget=Budget(bytes_max=bytes_max),
+            window=self.window,
+            bytes_max=partition_bytes_max,
+        )
+        # Idle batchers stay, because their producer ids occupy the partitions until they expire.
+        # The keys are the group id, and whether the batcher has an identity.
+        self._batchers: dict[tuple[int, bool], PartitionBatcher] = {}
+        self._prune_at = _BATCHERS_PRUNED_MIN
+        self._is_stopping = False
+
+    @property
+    def held_bytes(self) -> int:
+        return self._budget.bytes
+
+    async def publish(
+        self,
+        name: str,
+        topic_id: str | None,
+        records: Sequence[Record],
+        encoded: Sequence[bytes],
+        call: Call,
+    ) -> list[Outcome]:
+        """Returns the outcome of each record. Raises RequestRefused if it accepts none of them.
+
+        `encoded` holds the serialized records. If the caller is cancelled, those that have not
+        been sent yet are dropped.
+        """
+        deadline = Deadline.of(call)
+        await self._router.ensure_cluster_version(features.PROTOCOLS)
+        topic = await self._router.topic(name, topic_id, deadline)
+        outcomes = await self._publish(topic, records, encoded, deadline)
+        return await self._reroute_stale(topic, records, encoded, outcomes, deadline)
+
+    def submit(
+        self,
+        topic: Topic,
+        encoded: Sequence[bytes],
+        answer_by: float,
+        done: Callable[[list[Outcome]], None],
+        *,
+        has_dedup_ids: bool = False,
+        waits_for_disk: bool = False,
+        fan_out: Hashable = None,
+    ) -> None:
+        """Queues serialized records behind those of earlier calls, and passes their outcomes to
+        `done` in a later turn of the event loop, by `answer_by` in the loop's time.
+
+        It never refuses for lack of room, so the caller must wait for `room` first. The cluster
+        must have features.PROTOCOLS. `has_dedup_ids` applies to all records or to none. With
+        `waits_for_disk`, DISK_FULL is retried, and the partition has no room meanwhile.
+        The copies of a wide `fan_out` wait for the `FanOutWindow`.
+        """
+        if self._is_stopping or not encoded:
+            refusals: list[Outcome] = [draining()] * len(encoded)
+            asyncio.get_running_loop().call_soon(done, refusals)
+            return
+        if topic.partitions == 1:
+            batchers = [self._batcher(topic, 0)] * len(encoded)
+        else:
+            batchers = self._batchers_of(topic, list(map(Record.FromString, encoded)))
+        publication = Publication(
+            len(encoded),
+            answer_by,
+            topic.partition_epoch,
+            self._timeouts,
+            waits_for_disk=waits_for_disk,
+            fan_out=fan_out,
+        )
+        for place, data in enumerate(encoded):
+            batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))
+        for batcher in dict.fromkeys(batchers):
+            batcher.flush()
+        publication.report_to(partial(self._submitted, topic, encoded, answer_by, done))
+
+    def _submitted(
+        self,
+        topic: Topic,
+        encoded: Sequence[bytes],
+        answer_by: float,
+        done: Callable[[list[Outcome]], None],
+        outcomes: list[Outcome],
+    ) -> None:
+        async def reroute() -> None:
+            records = list(map(Record.FromString, encoded))
+            deadline = Deadline(answer_by - asyncio.get_running_loop().time())
+            done(await self._reroute_stale(topic, records, encoded, outcomes, deadline))
+
+        if not self._is_stopping and any(map(_is_stale, outcomes)):
+            self._tasks.start(reroute(), name="reroute")
+        else:
+            done(outcomes)
+
+    def submit_anonymous(
+        self,
+        topic: Topic,
+        partition: int,
+        encoded: bytes,
+        answer_by: float,
+        *,
+        partition_epoch: int,
+        has_dedup_id: bool,
+    ) -> Publication:
+        """Queues a record for a batch without a producer identity, which needs no controller but
+        is not repeated after a failover. Raises RequestRefused if it does not accept the record."""
+        if self._is_stopping:
+            raise draining()
+        batcher = self._batcher(topic, partition, has_identity=False)
+        size = len(encoded) + RECORD_OVERHEAD_BYTES
+        if not (self._budget.fits(size) and batcher.budget.fits(size)):
+            raise _no_room()
+        publication = Publication(1, answer_by, partition_epoch, self._timeouts)
+        batcher.add(PendingRecord(publication, 0, encoded, has_dedup_id=has_dedup_id))
+        batcher.flush()
+        return publication
+
+    def has_room(self, topic: Topic | None) -> bool:
+        """Without a topic, only the limit of the node applies."""
+        return self._full_budget(topic) is None
+
+    async def room(self, topic: Topic | None) -> None:
+        """Returns when `has_room` is true. Another caller may take the room first."""
+        while (budget := self._full_budget(topic)) is not None:
+            await budget.given()
+
+    def _full_budget(self, topic: Topic | None) -> Budget | None:
+        if not self._budget.fits(1):
+            return self._budget
+        for group_id in topic.group_ids if topic else ():
+            batcher = self._batchers.get((group_id, True))
+            if batcher is not None and not batcher.budget.fits(1):
+                return batcher.budget
+        return None
+
+    async def _reroute_stale(
+        self,
+        topic: Topic,
+        records: Sequence[Record],
+        encoded: Sequence[bytes],
+        outcomes: list[Outcome],
+        deadline: Deadline,
+    ) -> list[Outcome]:
+        # Partitions were added. The refused records of a key are its last ones, so order is kept.
+        while stale := [place for place, outcome in enumerate(outcomes) if _is_stale(outcome)]:
+            try:
+                topic = await self._router.next_epoch(topic, deadline)
+                again = await self._publish(
+                    topic, [records[n] for n in stale], [encoded[n] for n in stale], deadline
+                )
+            except RequestRefused as refused:
+                again = [refused] * len(stale)
+            for place, outcome in zip(stale, again, strict=True):
+                outcomes[place] = outcome
+        return outcomes
+
+    async def _publish(
+        self, topic: Topic, records: Sequence[Record], encoded: Sequence[bytes], deadline: Deadline
+    ) -> list[Outcome]:
+        if self._is_stopping:
+            raise draining()
+        if not records:
+            return []
+        batchers = self._batchers_of(topic, records)
+        self._check_room(batchers, encoded)
+        publication = Publication(len(records), deadline.at, topic.partition_epoch, self._timeouts)
+        for place, (batcher, record, data) in enumerate(
+            zip(batchers, records, encoded, strict=True)
+        ):
+            batcher.add(PendingRecord(publication, place, data, has_dedup_id=bool(record.dedup_id)))
+        for batcher in dict.fromkeys(batchers):
+            batcher.flush()
+        return await publication.outcomes()
+
+    async def stop(self, *, within_s: float) -> None:
+        """Accepts no more records, and refuses those that are still unsent after `within_s`."""
+        self._is_stopping = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._budget.empty()
+        for batcher in list(self._batchers.values()):
+            batcher.refuse_waiting(draining())
+
+    def _batchers_of(self, topic: Topic, records: Sequence[Record]) -> list[PartitionBatcher]:
+        """Chooses partitions as Produce does: by key, else by dedup id, else one for the call."""
+        if topic.partitions == 1:
+            return [self._batcher(topic, 0)] * len(records)
+        keyless = self._random.randrange(0, topic.partitions)
+        batchers = []
+        for record in records:
+            partition = keyless
+            if record.HasField("key") or record.dedup_id:
+                key = record.key if record.HasField("key") else record.dedup_id.encode()
+                partition = topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
+            batchers.append(self._batcher(topic, partition))
+        return batchers
+
+    def _batcher(
+        self, topic: Topic, partition: int, *, has_identity: bool = True
+    ) -> PartitionBatcher:
+        key = topic.group_ids[partition], has_identity
+        if (batcher := self._batchers.get(key)) is None:
+            if len(self._batchers) >= self._prune_at:
+                is_deleted = self._router.is_deleted
+                self._batchers = {
+                    k: kept for k, kept in self._batchers.items() if not is_deleted(k[0])
+                }
+                self._prune_at = max(_BATCHERS_PRUNED_MIN, 2 * len(self._batchers))
+            ids = self._producer_ids if has_identity else None
+            batcher = self._new_batcher(topic.number, partition, producer_ids=ids)
+            self._batchers[key] = batcher
+        return batcher
+
+    def _check_room(self, batchers: Sequence[PartitionBatcher], encoded: Sequence[bytes]) -> None:
+        sizes: dict[PartitionBatcher, int] = {}
+        for batcher, data in zip(batchers, encoded, strict=True):
+            sizes[batcher] = sizes.get(batcher, 0) + len(data) + RECORD_OVERHEAD_BYTES
+        if not self._budget.fits(sum(sizes.values())) or not all(
+            batcher.budget.fits(size) for batcher, size in sizes.items()
+        ):
+            raise _no_room()
+
+
+def _no_room() -> RequestRefused:
+    text = "this node holds too many unanswered messages"
+    return RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
+
+
+def _is_stale(outcome: Outcome) -> bool:
+    return isinstance(outcome, RequestRefused) and outcome.reason == "STALE_PARTITIONS"

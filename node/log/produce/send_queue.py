@@ -1,0 +1,552 @@
+"""One queue per partition and node: produced batches in the order they came, on their way to the
+node that leads the partition.
+
+All copies that are under way went to one leadership, a node in a term. So nothing overtakes: when
+the leadership changes, or a copy comes back, nothing more is sent until every copy has its answer;
+then what came back goes first, in the old order. Without that, a record sent later could be stored
+first, and a producer's sequence would have a gap. While nobody leads, batches wait until their
+deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from cluster.api import Leadership, ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.interfaces import Engine
+from node.base.counters import NodeCounters
+from node.base.records.batches import divide
+from node.base.records.steps import Steps, completed
+from node.base.rpc.errors import RequestRefused, of_reply, reason_of, refused_of
+from node.log.produce.batch import Budget, Checked, ProducedBatch, State
+from node.log.produce.links import Links
+from node.log.produce.overflow import AppendGate, overflow_of
+from node.log.produce.split_answer import SplitAnswer, combined_answer
+from node.partition import commands
+from node.partition.append_runs import run_places, sequence_at
+from node.partition.commands import Appended, AppendedInPart
+from node.store.metadata.partition_router import PartitionRouter, topic_deleted
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.store.storage.disk_watch import DiskRoom
+from node.v1 import wire_pb2 as wire
+from quorumq.errors import TRY_AGAIN, QuorumqError, Unreachable, unfinished
+from quorumq.v1 import errors_pb2 as pb
+
+# Runs the steps, at once or over several iterations of the event loop. They must not raise.
+Pace = Callable[[Steps[None]], None]
+
+_RETRY_S = 0.02
+# What leaves in one turn of the loop. Many batches may have waited for a leader, and other work
+# must have its turn meanwhile.
+SENT_AT_ONCE_MAX = 100
+# The parts of a divided batch that are this large go one at a time, and are applied in turns apart.
+_PACED_RECORDS_MIN = 1_000
+_SENT_BYTES_AT_ONCE = 1 << 20
+# Copies that are with a former leader may have their answers on the way: so long they are awaited
+# once another one leads. Of one that is dead the connection breaks, and one that hands over answers
+# at once: this is for a leader that is cut off.
+_SETTLE_S = 1.0
+
+# With these the partition says that no earlier copy is stored either.
+_OF_ALL_COPIES = frozenset(
+    {"SEQUENCE_GAP", "EXPECTED_OFFSET", "DEDUP_FULL", "QUOTA", "STALE_PARTITIONS"}
+)
+
+
+class SendQueue:
+    """`became_idle` is told when nothing is in it any more. `budget`: of what is."""
+
+    def __init__(
+        self,
+        group_id: int,
+        *,
+        router: PartitionRouter,
+        links: Links,
+        engine: Engine,
+        disk: DiskRoom,
+        counters: NodeCounters,
+        bytes_max: int,
+        became_idle: Callable[[SendQueue], None],
+        gate: AppendGate,
+        pace: Pace,
+    ) -> None:
+        self._pace = pace
+        self._gate = gate
+        self.group_id = group_id
+        self.budget = Budget(bytes_max=bytes_max)
+        self._router = router
+        self._links = links
+        self._engine = engine
+        self._disk = disk
+        self._counters = counters
+        self._became_idle = became_idle
+        self._queued: OrderedDict[ProducedBatch, None] = OrderedDict()
+        # Sent since all copies had their answers last, in order; what came back is QUEUED again.
+        self._sent: dict[ProducedBatch, None] = {}
+        self._under_way = 0  # of `_sent`, those that are SENT
+        self._sent_to: Leadership = (0, 0)
+        self._told: tuple[Leadership | None, pb.Leader | None] = (None, None)  # see _leader
+        self._is_held = False  # for want of a leader
+        self._retry: asyncio.Handle | None = None  # nothing is sent until it rings
+        self._settle: asyncio.TimerHandle | None = None
+        self._expiry: asyncio.Handle | None = None
+        self._expiry_at = 0.0  # uvloop's handle of an imminent timer has no `when`.
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def waiting(self) -> int:
+        """Batches of which no copy is under way."""
+        return len(self._queued) + len(self._sent) - self._under_way
+
+    def add(self, batch: ProducedBatch) -> None:
+        self.budget.take(batch.size)
+        self._queued[batch] = None
+        if self._is_held:
+            self._counters.held_requests += 1
+        if self._expiry is None or batch.answer_by < self._expiry_at:
+            self._expire_at(batch.answer_by)
+        self.pump()
+
+    def drop(self, batch: ProducedBatch) -> None:
+        """Nobody waits for the answer any more."""
+        if batch.state is State.QUEUED:
+            self._finish(batch, None)
+            self._end_of_work()
+
+    def leadership_changed(self) -> None:
+        """Or it may have."""
+        if self._is_former_leader_elsewhere():
+            self._take_back(only_repeatable=True)
+            if self._under_way and self._settle is None:
+                self._settle = self._loop.call_later(_SETTLE_S, self._settled)
+        if self._retry is not None:
+            self._retry.cancel()
+            self._retry = None
+        self.pump()
+
+    def _is_former_leader_elsewhere(self) -> bool:
+        """Whether copies are with another node that does not lead any more. What was proposed here
+        has its answer as soon as this node's replica hears of the new leader."""
+        known, _ = self._leadership()
+        is_here = self._sent_to[0] == self._router.node_id
+        return bool(self._under_way) and not is_here and known not in (None, self._sent_to)
+
+    def refuse_all(self, why: RequestRefused) -> None:
+        """The node stops: what waits is certainly not stored, unless it is in doubt."""
+        for batch in (*self._sent, *self._queued):
+            if batch.state is State.SENT:
+                self._give_up(batch, str(why))
+            elif batch.state is State.QUEUED:
+                self._fail(batch, why.error)
+        if self._expiry is not None:
+            self._expiry.cancel()
+            self._expiry = None
+        self._end_of_work()
+
+    # --- sending ---------------------------------------------------------------------------------
+
+    def pump(self) -> None:
+        """Send what can be sent now."""
+        if self._retry is not None:
+            return
+        if self._sent and not self._under_way:
+            for batch in reversed(self._sent):
+                self._queued[batch] = None
+                self._queued.move_to_end(batch, last=False)
+            self._sent.clear()
+        if self._queued and len(self._sent) == self._under_way:
+            self._send_some()
+        if not self.budget.requests:
+            self._end_of_work()
+
+    def _send_some(self) -> None:
+        """As much as one turn of the loop has time for; the rest has the next one."""
+        count = size = 0
+        while self._queued:
+            if count == SENT_AT_ONCE_MAX or size >= _SENT_BYTES_AT_ONCE:
+                self._retry = self._loop.call_soon(self._tried_again)
+                return
+            batch = next(iter(self._queued))
+            if not self._send(batch):
+                return
+            count += 1
+            size += batch.size
+
+    def _end_of_work(self) -> None:
+        """An empty queue stays until its timer rings: mostly the next batch comes before that."""
+        if self.budget.requests:
+            return
+        for timer in (self._retry, self._settle):
+            if timer is not None:
+                timer.cancel()
+        self._retry = self._settle = None
+        if self._expiry is None:
+            self._became_idle(self)
+
+    def _send(self, batch: ProducedBatch) -> bool:
+        """False if it has to wait; then `pump` is called again by what it waits for."""
+        node_id = self._router.node_id
+        leadership, local = self._leadership()
+        if self._under_way and (batch.is_paced or leadership != self._sent_to):
+            return False
+        if batch.leader_term and self._router.elected_term(self.group_id) != batch.leader_term:
+            text = f"node {node_id} does not lead the partition in term {batch.leader_term}"
+            self._fail(batch, RequestRefused("NOT_LEADER", text).error)
+            return True
+        if leadership is None and self._router.is_deleted(self.group_id):
+            # Also of one in doubt: nothing of the topic is stored any more.
+            self._finish(batch, self._failure(batch, topic_deleted().error))
+            return True
+        if leadership is None or (batch.leader_term and leadership[0] != node_id):
+            # With a term: elected here, and about to serve.
+            if not self._is_held:
+                self._is_held = True
+                self._counters.held_requests += len(self._queued)
+            return False
+        self._is_held = False
+        if leadership[0] != node_id:
+            return self._forward(leadership, batch)
+        if local is None:
+            self._try_again_soon()  # elected, about to serve; or about to hand over
+            return False
+        return self._propose(local, batch)
+
+    def _leadership(self) -> tuple[Leadership | None, LocalReplica | None]:
+        """And this node's own replica, which knows best, if it leads."""
+        local = self._router.led_here(self.group_id)
+        if local is not None:
+            return (self._router.node_id, local.store.leader_term), local
+        return self._router.leadership(self.group_id), None
+
+    def _sending(self, batch: ProducedBatch, to: Leadership) -> int:
+        """A copy leaves. Returns the attempt's number."""
+        batch.enter(State.SENT)
+        batch.attempt += 1
+        self._queued.pop(batch, None)
+        self._sent[batch] = None
+        self._under_way += 1
+        self._sent_to = to
+        return batch.attempt
+
+    def _try_again_soon(self) -> None:
+        if self._retry is None:
+            self._retry = self._loop.call_later(_RETRY_S, self._tried_again)
+
+    def _tried_again(self) -> None:
+        self._retry = None
+        self.pump()
+
+    # --- proposing here --------------------------------------------------------------------------
+
+    def _propose(self, local: LocalReplica, batch: ProducedBatch) -> bool:
+        try:
+            self._router.refuse_if_full(local, disk_full=self._disk.full)
+        except RequestRefused as refused:
+            self._fail(batch, refused.error)
+            return True
+        if self._engine.pressure >= 1.0:
+            self._try_again_soon()  # what comes meanwhile fills the budgets
+            return False
+        if batch.append is None or batch.checked is not None:
+            # An older node could lead the partition later, and could not dead-letter the record.
+            version = max(
+                self._router.catalog.counters.machine_version, local.store.machine.machine_version
+            )
+            if (checked := batch.checked) is None:
+                checked = batch.checked = Checked()
+                self._pace(self._check(batch, checked, version))
+            if not checked.is_done:
+                checked.is_awaited = True
+                return False
+            batch.checked = None
+            if checked.error is not None:
+                self._fail(batch, checked.error)
+                return True
+            if checked.parts:
+                self._split(batch, checked.places, checked.parts)
+                return True
+        return self._propose_checked(local, batch)
+
+    def _check(self, batch: ProducedBatch, checked: Checked, version: int) -> Steps[None]:
+        try:
+            if places := (yield from batch.check(version)):
+                checked.places, checked.parts = places, (yield from divide(batch.batch, places))
+        except Exception as error:  # Bugs are logged by refused_of.
+            checked.error = refused_of(error).error
+        checked.is_done = True
+        if checked.is_awaited:
+            self._loop.call_soon(self.pump)
+
+    def _propose_checked(self, local: LocalReplica, batch: ProducedBatch) -> bool:
+        assert batch.append is not None
+        if batch.attempt:
+            batch.append = replace(batch.append)  # the log may still hold the earlier copy
+        append, term = batch.append, local.store.leader_term
+        append.stamp, append.partition_epoch = local.store.stamp(), batch.partition_epoch
+        try:
+            if not self._gate(local, append):
+                self._try_again_soon()
+                return False
+        except RequestRefused as refused:
+            if append.dedup_ids:  # A full queue still accepts repeats, so each run is asked for.
+                places = list(run_places(append.dedup_ids))
+                self._split(batch, places, completed(divide(batch.batch, places)))
+            else:
+                self._fail(batch, refused.error)
+            return True
+        append.grants = local.store.grants(append) if local.store.granters else ()
+        try:
+            future = local.group.propose(codec.encode_append(append), append, expected_term=term)
+        except RaftRefused:
+            # Not led here now, or too much is uncommitted: the next answer tells when that is over.
+            if not self._under_way:
+                self._try_again_soon()
+            return False
+        attempt = self._sending(batch, (self._router.node_id, term))
+        future.add_done_callback(partial(self._proposed, batch, attempt))
+        return True
+
+    def _split(self, batch: ProducedBatch, places: Sequence[range], data: Sequence[bytes]) -> None:
+        """Each part goes its own way from here on: one may be stored and the next one lost."""
+        whole = SplitAnswer(
+            places, request_id=batch.request_id, answer=batch.answer, finished=batch.finished
+        )
+        parts = [
+            ProducedBatch(
+                topic=batch.topic,
+                partition=batch.partition,
+                partition_epoch=batch.partition_epoch,
+                group_id=self.group_id,
+                batch=part,
+                is_paced=number > 0 and len(places[number]) >= _PACED_RECORDS_MIN,
+                producer=sequence_at(batch.producer, places[number].start),
+                leader_term=batch.leader_term,
+                in_doubt=batch.in_doubt,
+                answer=partial(whole.answered, number),
+                finished=whole.finished,
+                answer_by=batch.answer_by,
+                begun_at=batch.begun_at,
+            )
+            for number, part in enumerate(data)
+        ]
+        del self._queued[batch]
+        batch.enter(State.DONE)
+        self.budget.give(batch.size)
+        for part in reversed(parts):
+            self.budget.take(part.size)
+            self._queued[part] = None
+            self._queued.move_to_end(part, last=False)
+
+    def _proposed(self, batch: ProducedBatch, attempt: int, future: asyncio.Future[object]) -> None:
+        error = future.exception()  # read in any case
+        if batch.state is not State.SENT or batch.attempt != attempt:
+            return  # answered, or sent again, meanwhile
+        if error is None:
+            reply = future.result()
+            if isinstance(reply, (Appended, AppendedInPart)):
+                self._stored(batch, reply)
+            else:
+                assert isinstance(reply, commands.CommandRefused), f"{reply!r} to an append"
+                self._fail(batch, of_reply(reply).error)
+        elif isinstance(error, ProposalLost):
+            self._came_back(batch)
+        else:
+            assert isinstance(error, ProposalOutcomeUnknown), f"{error!r} of a proposal"
+            self._in_doubt(batch, str(error))
+        self.pump()
+
+    # --- sending on ------------------------------------------------------------------------------
+
+    def _forward(self, leadership: Leadership, batch: ProducedBatch) -> bool:
+        link = self._links.to(leadership[0])
+        if link is None or link.is_full:
+            self._try_again_soon()
+            return False
+        attempt = self._sending(batch, leadership)
+        self._counters.forwarded_requests += 1
+        answered = partial(self._forwarded, batch, attempt)
+        link.send(batch.request(), batch.size, leadership[1], answered)
+        return True
+
+    def _forwarded(
+        self, batch: ProducedBatch, attempt: int, result: wire.ProduceResponse | QuorumqError
+    ) -> None:
+        if batch.state is not State.SENT or batch.attempt != attempt:
+            return  # answered, or sent again, meanwhile
+        if isinstance(result, QuorumqError):
+            self._try_again_soon()
+            if isinstance(result, Unreachable):
+                self._came_back(batch)
+            else:
+                self._in_doubt(batch, str(result))
+        else:
+            reason = reason_of(result.error) if result.HasField("error") else ""
+            if reason in TRY_AGAIN:
+                if reason == "NOT_LEADER":
+                    self._router.lost(self.group_id, self._sent_to)
+                else:
+                    self._try_again_soon()
+                self._came_back(batch)
+            elif reason == "OUTCOME_UNKNOWN":
+                self._in_doubt(batch, result.error.message)
+            elif reason:
+                self._fail(batch, result.error)
+            elif unfinished(one.error for one in result.results) and batch.is_repeatable():
+                batch.in_doubt = True
+                self._try_again_soon()
+                self._came_back(batch)
+            else:
+                result.request_id = batch.request_id
+                self._finish(batch, result)
+        self.pump()
+
+    # --- what becomes of a copy ------------------------------------------------------------------
+
+    def _came_back(self, batch: ProducedBatch) -> None:
+        """Nothing will come of the copy, or it does no harm: the batch is sent again."""
+        batch.enter(State.QUEUED)
+        self._under_way -= 1
+
+    def _in_doubt(self, batch: ProducedBatch, why: str) -> None:
+        """Nothing more is heard of the copy, and it may be stored."""
+        batch.in_doubt = True
+        if batch.is_repeatable() or self._router.is_deleted(self.group_id):
+            self._came_back(batch)
+        else:
+            self._fail(batch, RequestRefused("OUTCOME_UNKNOWN", why).error)
+
+    def _take_back(self, *, only_repeatable: bool) -> None:
+        """Wait no longer for answers to the copies that are under way."""
+        for batch in list(self._sent):
+            if batch.state is not State.SENT:
+                continue
+            if batch.is_repeatable():
+                batch.in_doubt = True
+                self._came_back(batch)
+            elif not only_repeatable:
+                self._give_up(batch, "the leader changed before it answered")
+
+    def _settled(self) -> None:
+        self._settle = None
+        if self._is_former_leader_elsewhere():
+            self._take_back(only_repeatable=False)
+        self.pump()
+
+    def _expire_at(self, when: float) -> None:
+        """One timer for the whole queue: mostly it finds that all is answered."""
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry, self._expiry_at = self._loop.call_at(when, self._expire), when
+
+    def _expire(self) -> None:
+        self._expiry = None
+        now, next_at = self._loop.time(), float("inf")
+        for batch in (*self._sent, *self._queued):
+            if batch.answer_by > now:
+                next_at = min(next_at, batch.answer_by)
+            elif batch.state is State.SENT:
+                self._give_up(batch, "the leader did not answer in time")
+            else:
+                error = RequestRefused("NO_LEADER", "the partition had no leader in time").error
+                self._fail(batch, error)
+        if next_at < float("inf"):
+            self._expire_at(next_at)
+        self.pump()
+
+    def _give_up(self, batch: ProducedBatch, why: str) -> None:
+        """Answer while a copy is under way, and keep nothing of it: it may never have an answer. In
+        this node's own log it counts as uncommitted."""
+        error = RequestRefused("OUTCOME_UNKNOWN", why, retriable=batch.is_repeatable()).error
+        self._finish(batch, self._failure(batch, error))
+
+    def _stored(self, batch: ProducedBatch, reply: Appended | AppendedInPart) -> None:
+        append, counters = batch.append, self._counters
+        assert append is not None
+        counters.produce_requests += 1
+        counters.produce_seconds.observe(self._loop.time() - batch.begun_at)
+        if append.dedup_id or append.dedup_ids or isinstance(reply, AppendedInPart):
+            response, stored = self._answer_by_run(batch, append, reply)
+        else:
+            response = self._success(batch, reply)
+            stored = 0 if reply.duplicate else append.record_count
+            counters.producer_duplicates += reply.duplicate
+        counters.produce_records += stored
+        counters.produce_bytes += len(append.batch) * stored // append.record_count
+        self._finish(batch, response)
+
+    def _answer_by_run(
+        self, batch: ProducedBatch, append: commands.Append, reply: Appended | AppendedInPart
+    ) -> tuple[wire.ProduceResponse, int]:
+        """Returns the answer to a batch with dedup ids, and how many of its records are new."""
+        counters = self._counters
+        runs = reply.runs if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
+        ids = append.dedup_ids or (append.dedup_id,)
+        places, responses, first, stored = [], [], 0, 0
+        for count, answer in runs:
+            if isinstance(answer, Appended):
+                responses.append(self._success(batch, answer))
+                if not answer.duplicate:
+                    stored += count
+                elif hits := sum(map(bool, ids[first : first + count])):
+                    counters.dedup_id_hits += hits
+                else:
+                    counters.producer_duplicates += 1
+            else:
+                responses.append(self._refusal(batch, of_reply(answer).error))
+            places.append(range(first, first + count))
+            first += count
+        return combined_answer(places, responses, batch.request_id), stored
+
+    def _success(self, batch: ProducedBatch, appended: Appended) -> wire.ProduceResponse:
+        return wire.ProduceResponse(
+            request_id=batch.request_id,
+            partition=batch.partition,
+            base_offset=appended.base_offset,
+            record_count=appended.record_count,
+            append_time_ms=appended.append_time_ms,
+            duplicate=appended.duplicate,
+            leader=self._leader(self._sent_to),
+        )
+
+    def _fail(self, batch: ProducedBatch, error: pb.Error) -> None:
+        self._finish(batch, self._refusal(batch, error))
+
+    def _refusal(self, batch: ProducedBatch, error: pb.Error) -> wire.ProduceResponse:
+        # A queue that is full now may still accept an earlier copy that arrives late.
+        if batch.in_doubt and (reason_of(error) not in _OF_ALL_COPIES or overflow_of(error)):
+            retriable = batch.is_repeatable()
+            error = RequestRefused("OUTCOME_UNKNOWN", error.message, retriable=retriable).error
+        return self._failure(batch, error)
+
+    def _failure(self, batch: ProducedBatch, error: pb.Error) -> wire.ProduceResponse:
+        # The leader is always told: a client that came here because the former one is dead must
+        # not go back.
+        return wire.ProduceResponse(
+            request_id=batch.request_id,
+            partition=batch.partition,
+            error=error,
+            leader=self._leader(self._router.leadership(self.group_id)),
+        )
+
+    def _leader(self, known: Leadership | None) -> pb.Leader | None:
+        """As clients are told. The same message as long as the same node leads in the same term."""
+        if known != self._told[0]:
+            self._told = (known, self._router.as_told(known))
+        return self._told[1]
+
+    def _finish(self, batch: ProducedBatch, response: wire.ProduceResponse | None) -> None:
+        """Answer it, if somebody waits for that, and keep nothing of it."""
+        if response is not None:
+            batch.answer(response)
+        if batch.state is State.SENT:
+            self._under_way -= 1
+        batch.enter(State.DONE)
+        self._sent.pop(batch, None)
+        self._queued.pop(batch, None)
+        self.budget.give(batch.size)
+        batch.finished()

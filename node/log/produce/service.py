@@ -1,0 +1,525 @@
+"""Produce and ProduceStream: what comes in is bounded, split by partition where the client did not
+choose one, put into the partitions' queues (send_queue.py), and answered."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+from cluster import features
+from cluster.api import RandomSource
+from cluster.interfaces import Engine
+from cluster.tasks import TaskGroup
+from node.base.config import default_of
+from node.base.counters import NodeCounters
+from node.base.records.ingest import (
+    ENVELOPE_BYTES_MAX,
+    NUMBER_MAX,
+    BatchRefused,
+    check_size,
+    is_costly,
+)
+from node.base.records.steps import completed, reporting
+from node.base.rpc.call import HOLD_S, Deadline, Send
+from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
+from node.base.rpc.produce_request import ReceivedProduce
+from node.log.produce.batch import Budget, ProducedBatch
+from node.log.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
+from node.log.produce.links import Links
+from node.log.produce.overflow import AppendGate
+from node.log.produce.send_queue import Pace, SendQueue
+from node.log.produce.split_answer import Answer
+from node.log.produce.stream import ProduceSession, StreamRequest
+from node.partition.commands import ProducerSequence, SequenceRules, TransactionRef
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica import codec
+from node.store.storage.disk_watch import DiskRoom
+from node.v1 import wire_pb2 as wire
+
+# Raises RequestRefused, or returns the checks that remain if they may have to wait.
+Admit = Callable[[ReceivedProduce], Awaitable[None] | None]
+
+_STREAM_TOPICS_MAX = 256
+
+
+@dataclass(frozen=True, slots=True)
+class ProduceLimits:
+    """Produced and not answered yet. Unary calls above a limit are refused with THROTTLED; streams
+    are read no further until there is room."""
+
+    node_bytes_max: int = default_of("inflight_bytes_max")
+    connection_bytes_max: int = default_of("connection_inflight_bytes_max")
+    connection_requests_max: int = default_of("connection_inflight_requests_max")
+
+
+class ProduceService:
+    """One per node. `queue_bytes_max`: of each partition's queue. The composition root sets
+    `gate` and `pace`."""
+
+    def __init__(
+        self,
+        *,
+        router: PartitionRouter,
+        links: Links,
+        engine: Engine,
+        disk: DiskRoom,
+        counters: NodeCounters,
+        random: RandomSource,
+        limits: ProduceLimits,
+        queue_bytes_max: int,
+    ) -> None:
+        self._router = router
+        self._counters = counters
+        self._keyed = KeyedRequests(router, random, self._send)
+        self._limits = limits
+        self.gate: AppendGate = lambda _local, _append: True
+        self.pace: Pace = completed
+        self._new_queue = partial(
+            SendQueue,
+            router=router,
+            links=links,
+            engine=engine,
+            disk=disk,
+            counters=counters,
+            bytes_max=queue_bytes_max,
+            became_idle=self._forget,
+        )
+        self._queues: dict[int, SendQueue] = {}  # by group; none with nothing in it
+        self._is_stopping = False  # nothing is taken in any more
+        self._budget = Budget(bytes_max=limits.node_bytes_max)
+        self._sessions: dict[ProduceSession, None] = {}
+        router.watch_leaders(self._leadership_changed)
+
+    # --- services --------------------------------------------------------------------------------
+
+    async def produce(self, received: ReceivedProduce, deadline: Deadline) -> wire.ProduceResponse:
+        """Stores one batch. Raises RequestRefused."""
+        loop = asyncio.get_running_loop()
+        begun_at = loop.time()
+        topic = await self._topic(received, deadline)
+        answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
+
+        def answer(response: wire.ProduceResponse) -> None:
+            if not answered.done():
+                answered.set_result(response)
+
+        size = len(received.batch or b"")
+        batches = self._batches(
+            received,
+            topic,
+            answer=answer,
+            finished=partial(self._budget.give, size),
+            begun_at=begun_at,
+        )
+        if len(batches) > 1:
+            await asyncio.sleep(0)  # to split them, and to start them, are work for a turn each
+        if self._full_budget(batches, size) is not None:
+            self._counters.throttled_requests += 1
+            raise RequestRefused(
+                "THROTTLED",
+                "this node holds as many unanswered bytes as it may",
+                retry_after_ms=THROTTLE_RETRY_MS,
+            )
+        self._start(batches, size, answer_by=deadline.at)
+        try:
+            response = await answered
+        finally:
+            self._drop(batches)
+        if response.HasField("error"):
+            raise RequestRefused.from_error(response.error)
+        return response
+
+    async def enqueue(
+        self,
+        received: ReceivedProduce,
+        deadline: Deadline,
+        *,
+        transaction: TransactionRef | None = None,
+    ) -> asyncio.Future[wire.ProduceResponse]:
+        """Returns when the batch has its place in its partition's queue, for which it waits until
+        the deadline. The future's response holds any later error. A batch in a `transaction` needs
+        a producer with sequence rules. Raises RequestRefused."""
+        loop = asyncio.get_running_loop()
+        if transaction is not None:
+            assert received.request.producer.sequence_rules, "a transaction without sequence rules"
+            await self._router.ensure_cluster_version(features.TRANSACTIONS)
+            received.request.producer.transaction = codec.encode_transaction(transaction)
+        begun_at, size = loop.time(), len(received.batch or b"")
+        topic = await self._topic(received, deadline)
+        answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
+        batches = self._batches(
+            received,
+            topic,
+            answer=lambda response: None if answered.done() else answered.set_result(response),
+            finished=partial(self._budget.give, size),
+            begun_at=begun_at,
+        )
+        await self._room(batches, size, deadline.at)
+        self._start(batches, size, answer_by=deadline.at)
+        return answered
+
+    async def append_transactional(
+        self,
+        topic: Topic,
+        partition: int,
+        batch: bytes | memoryview,
+        transaction: TransactionRef,
+        batch_number: int,
+        deadline: Deadline,
+        *,
+        partition_epoch: int = 0,
+        commits: bool = False,
+    ) -> wire.ProduceResponse:
+        """Stores a batch in a transaction. A repeat with the same `batch_number` gets the original
+        answer. With `commits`, it also commits the transaction here. Raises RequestRefused."""
+        await self._router.ensure_cluster_version(features.TRANSACTIONS)
+        _check_size(len(batch), topic)
+        loop = asyncio.get_running_loop()
+        answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
+        rules = SequenceRules.BATCH_NUMBERS
+        produced = ProducedBatch(
+            topic=topic,
+            partition=partition,
+            partition_epoch=partition_epoch,
+            group_id=self._router.group_id(topic, partition),
+            batch=batch,
+            producer=ProducerSequence(transaction.producer_id, 1, batch_number, rules),
+            answer=lambda response: None if answered.done() else answered.set_result(response),
+            finished=partial(self._budget.give, len(batch)),
+            begun_at=loop.time(),
+        )
+        produced.transaction, produced.commits = transaction, commits
+        await self._room([produced], produced.size, deadline.at)
+        self._start([produced], produced.size, answer_by=deadline.at)
+        try:
+            response = await answered
+        finally:
+            self._drop([produced])
+        if response.HasField("error"):
+            raise RequestRefused.from_error(response.error)
+        return response
+
+    def has_room(self, group_id: int, size: int) -> bool:
+        """Returns whether a batch of this size would be queued at once."""
+        queue = self._queues.get(group_id)
+        fits = self._budget.fits(size) and (queue is None or queue.budget.fits(size))
+        return fits and not self._is_stopping
+
+    def offer(self, batch: ProducedBatch) -> bool:
+        """Queues a batch that this node has built itself, or returns False for lack of room."""
+        size, finished = batch.size, batch.finished
+        if not self.has_room(batch.group_id, size):
+            return False
+
+        def release() -> None:
+            self._budget.give(size)
+            finished()
+
+        batch.finished = release
+        self._budget.take(size)
+        self._send(batch)
+        return True
+
+    async def room_for(self, batch: ProducedBatch) -> None:
+        """Waits until `offer` would take the batch. Raises RequestRefused at its deadline."""
+        await self._room([batch], batch.size, batch.answer_by)
+
+    async def _room(self, batches: list[ProducedBatch], size: int, until: float) -> None:
+        while (full := self._full_budget(batches, size)) is not None:
+            try:
+                async with asyncio.timeout_at(until):
+                    await full.given()
+            except TimeoutError:
+                self._counters.throttled_requests += 1
+                text = "this node holds as many unanswered bytes as it may"
+                raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS) from None
+
+    async def produce_stream(
+        self,
+        requests: AsyncIterator[ReceivedProduce],
+        send: Send[wire.ProduceStreamResponse],
+        *,
+        admit: Admit | None,
+    ) -> None:
+        """Serves pipelined requests and reports each failure in its response. `admit` may refuse a
+        request. It is None for requests that another node has admitted and forwarded; those fail
+        with NOT_LEADER unless this node leads the partition."""
+        is_forwarded = admit is None
+        session = ProduceSession(
+            bytes_max=self._limits.connection_bytes_max,
+            requests_max=self._limits.connection_requests_max,
+            counters=None if is_forwarded else self._counters,
+        )
+
+        async def read() -> None:
+            try:
+                async for received in requests:
+                    if not is_forwarded and received.leader_term:
+                        received = received._replace(leader_term=0)  # that is for nodes to say
+                    await self._take(received, session, admit)
+                    await asyncio.sleep(0)  # it leaves before more is asked for
+            except RequestRefused as refused:  # undecodable, over quota, or revoked
+                session.refusal = refused
+
+        self._sessions[session] = None
+        try:
+            async with TaskGroup("produce stream") as tasks:
+                session.start(tasks.start(read(), name="read"))
+                # In its own task, an answer does not resume all the callers of this method.
+                tasks.start(session.write_answers(send), name="write")
+        finally:
+            del self._sessions[session]
+            for request in list(session.unfinished):
+                self._drop(request.batches)
+        if session.refusal is not None:
+            raise session.refusal  # A request without an answer is certainly not stored.
+
+    @property
+    def inflight_bytes(self) -> int:
+        """Produced and not answered."""
+        return self._budget.bytes
+
+    @property
+    def waiting(self) -> int:
+        """Batches that wait for a leader, or for room."""
+        return sum(queue.waiting for queue in self._queues.values())
+
+    async def stop(self, *, within_s: float) -> None:
+        """The node stops: streams are read no further, and what was taken in is answered, for at
+        most `within_s`. What then still waits is certainly not stored, unless it is in doubt."""
+        for session in self._sessions:
+            session.stop_reading()
+        self._is_stopping = True
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._budget.empty()
+        self._keyed.stop(draining())
+        for queue in list(self._queues.values()):
+            queue.refuse_all(draining())
+
+    # --- one request -----------------------------------------------------------------------------
+
+    async def _take(
+        self, received: ReceivedProduce, session: ProduceSession, admit: Admit | None
+    ) -> None:
+        """One request of a stream. Returns when it is on its way; answers it if it is refused."""
+        loop = asyncio.get_running_loop()
+        begun_at = loop.time()
+        request, size = received.request, len(received.batch or b"")
+        pending = await session.take(size)
+        answer = partial(session.answer, pending)
+        try:
+            if admit is not None and (checks := admit(received)) is not None:
+                await checks
+            topic, version = None, self._router.catalog.version
+            key = request.topic, request.topic_id, request.producer.producer_id
+            has_partition = request.HasField("partition")
+            if has_partition and session.catalog_version == version:
+                topic = session.topics.get(key)
+            if topic is None or request.partition >= topic.partitions:
+                topic = await self._topic(received, Deadline(HOLD_S))
+                if session.catalog_version != version or len(session.topics) > _STREAM_TOPICS_MAX:
+                    session.topics, session.catalog_version = {}, version
+                session.topics[key] = topic
+            if has_partition:
+                session.order(pending, self._router.group_id(topic, request.partition))
+            batches = self._batches(
+                received,
+                topic,
+                answer=answer,
+                finished=partial(self._finished, session, pending),
+                begun_at=begun_at,
+            )
+            if not has_partition:
+                session.expect_results(pending, sum(batch.result_count for batch in batches))
+            if len(batches) > 1:
+                await asyncio.sleep(0)  # as above
+            while (full := self._full_budget(batches, size)) is not None:
+                await full.given()
+        except RequestRefused as refused:
+            answer(_refused(request, refused))
+            return
+        except asyncio.CancelledError:
+            answer(_refused(request, draining()))
+            raise
+        pending.batches = batches
+        session.unfinished[pending] = None
+        self._start(batches, size, answer_by=loop.time() + HOLD_S)
+
+    def _finished(self, session: ProduceSession, request: StreamRequest) -> None:
+        # Batches point to the request. Without this they would live until the collector comes.
+        request.batches = []
+        session.unfinished.pop(request, None)
+        self._budget.give(request.size)
+
+    async def _topic(self, received: ReceivedProduce, deadline: Deadline) -> Topic:
+        """What the request is for, if it may come in. Raises RequestRefused."""
+        request = received.request
+        topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
+        # Only ids that OpenProducer gave are taken: once a higher one expired in a partition, that
+        # would refuse all lower ones that are new there.
+        producer_id = 0 if received.leader_term else request.producer.producer_id
+        if producer_id and not await self._router.is_producer_id(producer_id, deadline):
+            raise bad_request(
+                "producer.producer_id", f"{producer_id} was never given out: see OpenProducer"
+            )
+        if request.HasField("partition"):
+            if request.partition >= topic.partitions:
+                topic = await self._router.with_partition(topic, request.partition, deadline)
+            return topic
+        if received.batch is not None:
+            await self.check_size(received.batch, settings_of(topic).limits.batch_bytes_max)
+        return await self._keyed.admit(topic, deadline)
+
+    async def check_size(self, batch: bytes | memoryview, bytes_max: int) -> None:
+        """Raises RequestRefused unless a client's batch can be parsed without a long stall."""
+        try:
+            if is_costly(batch):
+                result: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                self.pace(reporting(check_size(batch, bytes_max), result))
+                await result
+        except BatchRefused as error:
+            raise refused_of(error) from error
+
+    def _batches(
+        self,
+        received: ReceivedProduce,
+        topic: Topic,
+        *,
+        answer: Answer,
+        finished: Callable[[], None],
+        begun_at: float,
+    ) -> list[ProducedBatch]:
+        """One for each partition that it concerns. Raises RequestRefused."""
+        request, batch, leader_term = received
+        if batch is None:
+            raise bad_request("batch", "is required")
+        check_request(request)
+        _check_size(len(batch), topic)
+        if request.HasField("partition"):
+            whole = ProducedBatch(
+                topic=topic,
+                partition=request.partition,
+                partition_epoch=request.partition_epoch,
+                group_id=self._router.group_id(topic, request.partition),
+                batch=batch,
+                answer=answer,
+                finished=finished,
+                begun_at=begun_at,
+                request_id=request.request_id,
+                leader_term=leader_term,
+            )
+            if request.HasField("producer"):
+                producer = request.producer
+                rules = producer.sequence_rules
+                whole.producer = ProducerSequence(
+                    producer.producer_id,
+                    producer.epoch,
+                    producer.base_sequence,
+                    SequenceRules(rules) if rules else SequenceRules.OPENED,
+                )
+                if rules and producer.transaction:  # The API clears the rules of clients.
+                    whole.transaction = codec.decode_transaction(producer.transaction)
+                    whole.commits = producer.commits_transaction
+            if request.HasField("expected_next_offset"):
+                whole.expected_next_offset = request.expected_next_offset
+            return [whole]
+        keyed = KeyedRequest(
+            topic=topic,
+            batch=batch,
+            request_id=request.request_id,
+            answer=answer,
+            finished=finished,
+            begun_at=begun_at,
+        )
+        return self._keyed.split(keyed)
+
+    def _full_budget(self, batches: list[ProducedBatch], size: int) -> Budget | None:
+        """One that has no room for the request. Raises RequestRefused when the node stops."""
+        if self._is_stopping:
+            raise draining()
+        if not self._budget.fits(size):
+            return self._budget
+        for batch in batches:
+            queue = self._queues.get(batch.group_id)
+            if queue is not None and not queue.budget.fits(batch.size):
+                return queue.budget
+        return None
+
+    def _start(self, batches: list[ProducedBatch], size: int, *, answer_by: float) -> None:
+        self._budget.take(size)
+        if isinstance(batches, KeyedShares):
+            self._keyed.track(batches, answer_by)
+        for batch in batches:
+            batch.answer_by = answer_by
+            self._send(batch)
+
+    def _send(self, batch: ProducedBatch) -> None:
+        queue = self._queues.get(batch.group_id)
+        if queue is None:
+            queue = self._queues[batch.group_id] = self._new_queue(
+                batch.group_id, gate=self.gate, pace=self.pace
+            )
+        queue.add(batch)
+
+    def _drop(self, batches: list[ProducedBatch]) -> None:
+        """Nobody waits for the answer any more."""
+        for batch in batches:
+            queue = self._queues.get(batch.group_id)
+            if queue is not None:
+                queue.drop(batch)
+
+    def _forget(self, queue: SendQueue) -> None:
+        if self._queues.get(queue.group_id) is queue:
+            del self._queues[queue.group_id]
+
+    def _leadership_changed(self, group_id: int) -> None:
+        queue = self._queues.get(group_id)
+        if queue is not None:
+            # Not from in here: whoever tells it is in the middle of a turn.
+            asyncio.get_running_loop().call_soon(queue.leadership_changed)
+
+
+def check_request(request: wire.ProduceRequest) -> None:
+    """What is wrong whatever the batch holds. Raises RequestRefused."""
+    if not request.HasField("partition"):
+        for field in ("producer", "expected_next_offset"):
+            if request.HasField(field):
+                raise bad_request("partition", f"is required with {field}")
+    if request.request_id > NUMBER_MAX:
+        raise bad_request("request_id", f"{request.request_id} is above 2^53-1")
+    if request.HasField("producer"):
+        producer = request.producer
+        for field, value in (("producer_id", producer.producer_id), ("epoch", producer.epoch)):
+            if not 1 <= value <= NUMBER_MAX:
+                raise bad_request(f"producer.{field}", f"{value} is not within 1 to 2^53-1")
+        if producer.base_sequence > NUMBER_MAX:
+            raise bad_request("producer.base_sequence", f"{producer.base_sequence} is above 2^53-1")
+
+
+def _check_size(size: int, topic: Topic) -> None:
+    """Before anything is parsed or sent on. The leader measures the records exactly. Raises
+    RequestRefused."""
+    allowed = settings_of(topic).limits.batch_bytes_max
+    if size > allowed + ENVELOPE_BYTES_MAX:
+        raise RequestRefused(
+            "BATCH_TOO_LARGE",
+            f"the batch has {size} bytes, topic {topic.name} allows {allowed}: send fewer records"
+            " at a time, or raise its batch_bytes_max",
+        )
+
+
+def draining() -> RequestRefused:
+    return RequestRefused("NODE_DRAINING", "the node is shutting down")
+
+
+def _refused(request: wire.ProduceRequest, refused: RequestRefused) -> wire.ProduceResponse:
+    response = wire.ProduceResponse(request_id=request.request_id, error=refused.error)
+    if request.HasField("partition"):
+        response.partition = request.partition
+    return response

@@ -1,0 +1,197 @@
+"""Serves unary Produce calls, and lets those with a single record share batches."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from cluster.api import RandomSource
+from node.base.counters import NodeCounters
+from node.base.records.ingest import PRIORITY_MAX
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
+from node.log.produce.overflow import overflow_of
+from node.log.produce.publications import PublishedRecord
+from node.log.produce.publisher import Publisher
+from node.log.produce.service import ProduceService, check_request
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.errors_pb2 import Error
+from quorumq.v1.records_pb2 import Record
+
+# A larger record gains little from sharing, and would delay the others.
+SHARED_BYTES_MAX = 16 << 10
+# A caller with less time cannot afford to wait for the batch in flight.
+_PATIENCE_S_MIN = 0.1
+_RUN_CALLS_MAX, _RUN_S_MAX = 200, 0.2
+_RUNS_MAX = 1_000
+# A plain batch of one record begins with its count and the tag of its record list.
+_ONE_RECORD = b"\x10\x01\x22"
+
+
+@dataclass(slots=True)
+class _KeylessRun:
+    """Sends overlapping calls without a key to one random partition, where they can share a batch.
+
+    A run is short, so that load still spreads and a slow partition catches few calls.
+    """
+
+    partition: int
+    ends_at: float
+    calls: int = 0
+
+
+class UnaryProduce:
+    """Passes a call to the publisher if it has one small record and no condition on its batch.
+
+    Any other call is a batch of its own. So is one that has to wait for a leader, because it can
+    then be withdrawn at its deadline with a known outcome.
+    """
+
+    def __init__(
+        self,
+        *,
+        router: PartitionRouter,
+        service: ProduceService,
+        publisher: Publisher,
+        random: RandomSource,
+        counters: NodeCounters,
+    ) -> None:
+        self._router = router
+        self._service = service
+        self._publisher = publisher
+        self._random = random
+        self._counters = counters
+        self._runs: dict[int, _KeylessRun] = {}  # by topic number
+
+    async def produce(self, received: ReceivedProduce, call: Call) -> wire.ProduceResponse:
+        """Stores the batch of one call. Raises RequestRefused."""
+        request, deadline = received.request, Deadline.of(call)
+        if (single := _single_record(received)) is not None:
+            topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
+            check_request(request)
+            record, run = single[1], None
+            if request.HasField("partition"):
+                partition = request.partition
+            elif record.HasField("key") or record.dedup_id:
+                key = record.key if record.HasField("key") else record.dedup_id.encode()
+                partition = topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
+            else:
+                run = self._join_run(topic)
+                partition = run.partition
+            try:
+                response = await self._share(request, topic, partition, *single, deadline)
+            finally:
+                if run is not None:
+                    self._leave_run(topic, run)
+            if response is not None:
+                return response
+        return await self._service.produce(received, deadline)
+
+    async def _share(
+        self,
+        request: wire.ProduceRequest,
+        topic: Topic,
+        partition: int,
+        encoded: bytes,
+        record: Record,
+        deadline: Deadline,
+    ) -> wire.ProduceResponse | None:
+        """Returns None if the record is not stored and has to be sent as a batch of its own."""
+        if partition >= topic.partitions or deadline.left_s() < _PATIENCE_S_MIN:
+            return None
+        group_id, is_routed = topic.group_ids[partition], not request.HasField("partition")
+        if self._router.leadership(group_id) is None:
+            return None
+        if not self._service.has_room(group_id, len(encoded)):
+            return None
+        try:
+            publication = self._publisher.submit_anonymous(
+                topic,
+                partition,
+                encoded,
+                deadline.at,
+                partition_epoch=topic.partition_epoch if is_routed else request.partition_epoch,
+                has_dedup_id=bool(record.dedup_id),
+            )
+        except RequestRefused as refused:
+            self._counters.throttled_requests += refused.reason == "THROTTLED"
+            raise
+        (outcome,) = await publication.outcomes()
+        if not isinstance(outcome, PublishedRecord):
+            if is_routed and outcome.reason == "STALE_PARTITIONS":
+                return None
+            raise _own_refusal(outcome)
+        response = wire.ProduceResponse(
+            request_id=request.request_id,
+            partition=partition,
+            base_offset=outcome.offset,
+            record_count=1,
+            append_time_ms=outcome.append_time_ms,
+            duplicate=outcome.duplicate,
+            leader=self._router.as_told(self._router.leadership(group_id)),
+        )
+        if is_routed or record.dedup_id:
+            response.results.add(
+                partition=partition,
+                offset=outcome.offset,
+                append_time_ms=outcome.append_time_ms,
+                duplicate=outcome.duplicate,
+            )
+        return response
+
+    def _join_run(self, topic: Topic) -> _KeylessRun:
+        run, now = self._runs.get(topic.number), asyncio.get_running_loop().time()
+        if run is None or run.calls >= _RUN_CALLS_MAX or now >= run.ends_at:
+            if len(self._runs) >= _RUNS_MAX:
+                self._runs.clear()
+            partition = self._random.randrange(0, topic.partitions)
+            run = self._runs[topic.number] = _KeylessRun(partition, now + _RUN_S_MAX)
+        run.calls += 1
+        return run
+
+    def _leave_run(self, topic: Topic, run: _KeylessRun) -> None:
+        """Ends a run in which no calls have overlapped."""
+        if run.calls == 1 and self._runs.get(topic.number) is run:
+            del self._runs[topic.number]
+
+
+def _single_record(received: ReceivedProduce) -> tuple[bytes, Record] | None:
+    """Returns the record, serialized and parsed, if the request has nothing else to store."""
+    request, batch, _ = received
+    if batch is None or len(batch) > SHARED_BYTES_MAX or batch[:3] != _ONE_RECORD:
+        return None
+    if request.HasField("producer") or request.HasField("expected_next_offset"):
+        return None
+    try:
+        records = wire.OpaqueRecordBatch.FromString(bytes(batch)).records.records
+        if len(records) != 1:
+            return None
+        record = Record.FromString(encoded := records[0])
+    except DecodeError:
+        return None
+    # Any further field of the batch or its list takes two more bytes.
+    list_bytes = _field_bytes(len(encoded))
+    if len(batch) != 2 + _field_bytes(list_bytes):
+        return None
+    # A neighbour from a protocol adapter would make a higher priority valid.
+    return None if record.priority > PRIORITY_MAX else (encoded, record)
+
+
+def _field_bytes(size: int) -> int:
+    """Returns the size of a field with a short tag and a value of less than 16 KiB."""
+    return size + (2 if size < 0x80 else 3)
+
+
+def _own_refusal(shared: RequestRefused) -> RequestRefused:
+    """Returns a copy for one caller, which does not count the records of the others."""
+    error = Error()
+    error.CopyFrom(shared.error)
+    if overflow_of(error) is not None:
+        error.limit.value = 1
+    return RequestRefused.from_error(error)

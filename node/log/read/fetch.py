@@ -1,0 +1,357 @@
+"""Serves fetches: single reads of many partitions at given offsets, which may wait for records.
+
+A partition is read from the replica on this node, or through a Read if there is none. Only its
+leader knows where it ends, so any other node asks the leader before it reports an end. Whatever
+stable offset is reported, a replica returns committed records only below its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
+from typing import NamedTuple
+
+from cluster.api import Leadership
+from cluster.interfaces import CorruptEntry, CorruptRow
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.fan_out import ask_all
+from node.log.read.local import TURN_BYTES, Cursor, LocalSource, local_voter
+from node.log.read.offsets import Offsets
+from node.log.read.request import MESSAGE_BYTES_MAX
+from node.log.read.service import ReadService
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import row_bytes
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import messaging_pb2 as pb
+
+# A partition that another node does not answer for delays the rest of its fetch this long.
+ASK_S = 1.0
+# A follower that keeps up serves for this long after the leader has confirmed the end.
+CONFIRMED_S = 5.0
+REMOTE_PARTITIONS_MAX = 64
+_CONFIRMATIONS_MAX = 20_000
+_ROWS_MAX = 1_000
+
+
+@dataclass(slots=True, eq=False)
+class FetchedPartition:
+    """Tracks one partition of a fetch. Its bounds are valid unless it is `refused`.
+
+    With `committed_only`, reading stops at `stable_offset`, and otherwise at `end_offset`.
+    """
+
+    name: str
+    partition: int
+    offset: int  # Reading advances this, also past removed records.
+    first_offset: int = 0
+    end_offset: int = 0
+    refused: RequestRefused | None = None
+    topic: Topic | None = None
+    group_id: int = 0
+    local: LocalReplica | None = None
+    committed_only: bool = True
+    stable_offset: int = 0
+
+    @property
+    def readable_end(self) -> int:
+        return self.stable_offset if self.committed_only else self.end_offset
+
+    def readable_in(self, local: LocalReplica) -> int:
+        """Returns the offset up to which this replica can serve the fetch."""
+        machine = local.store.machine
+        return machine.stable_offset if self.committed_only else machine.next_offset
+
+
+class _Confirmation(NamedTuple):
+    leadership: Leadership | None
+    stable_offset: int
+    end_offset: int
+    expires_at: float
+
+
+class FetchService:
+    """Serves the fetches of a node, and caches the ends that leaders have confirmed."""
+
+    def __init__(self, router: PartitionRouter, offsets: Offsets, reading: ReadService) -> None:
+        self._router = router
+        self._offsets = offsets
+        self._reading = reading
+        self._confirmed: dict[int, _Confirmation] = {}  # by group
+
+    async def wait(
+        self,
+        partitions: Sequence[FetchedPartition],
+        call: Call,
+        *,
+        min_bytes: int,
+        wait_s: float,
+        woken: asyncio.Event,
+    ) -> None:
+        """Returns once there are `min_bytes`, a partition is refused, or `woken` is set.
+
+        The caller must have set the topic of every partition that is not refused.
+        """
+        deadline = Deadline(wait_s)
+        # A denial lasts, so answering it at once would make the client poll its other topics.
+        partitions = [
+            one
+            for one in partitions
+            if not one.refused or one.refused.reason != "PERMISSION_DENIED"
+        ]
+        await self._locate([one for one in partitions if one.refused is None])
+        if not partitions or any(one.refused for one in partitions):
+            return
+        if deadline.left_s() > 0 and (missing := self._missing_bytes(partitions, min_bytes)) > 0:
+            await self._await_bytes(partitions, call, missing, deadline, woken)
+        for one in partitions:
+            if one.local is not None:
+                self._update(one, one.local)
+                if one.refused is None and self._is_behind(one, one.local):
+                    one.refused = RequestRefused("NOT_LEADER", "the replica on this node is behind")
+
+    async def read(self, one: FetchedPartition, call: Call, bytes_max: int) -> list[wire.Delivery]:
+        """Returns the next uncompressed batches, about one turn or `bytes_max` of them.
+
+        It advances `one.offset` unless nothing more can be read for now. Raises RequestRefused.
+        """
+        if one.local is None:
+            return await self._read_remote(one, call, bytes_max)
+        return await self._read_local(one, one.local, bytes_max)
+
+    def count_sent(self, delivery: wire.Delivery) -> int:
+        return self._reading.count_sent(delivery)
+
+    async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
+        unsure, remote = [], 0
+        for one in partitions:
+            one.local = local = local_voter(self._router, one.group_id)
+            remote += local is None
+            if local is None and remote > REMOTE_PARTITIONS_MAX:
+                one.refused = RequestRefused("NOT_LEADER", "this node has no replica")
+            elif local is not None and self._knows_end(one, local):
+                self._update(one, local)
+            else:
+                unsure.append(one)
+        if unsure:
+            await ask_all(
+                unsure,
+                partial(self._ask_leader, Deadline(ASK_S)),
+                comes_last=lambda one: self._router.is_leaderless(one.group_id),
+            )
+
+    def _knows_end(self, one: FetchedPartition, local: LocalReplica) -> bool:
+        """Even a leader asks about an offset beyond its end, because it may have been deposed."""
+        if one.offset > local.store.machine.next_offset:
+            return False
+        if self._router.led_here(one.group_id) is not None:
+            return True
+        known = self._confirmed.get(one.group_id)
+        if known is None or known.expires_at <= asyncio.get_running_loop().time():
+            return False
+        one.stable_offset, one.end_offset = known.stable_offset, known.end_offset
+        is_same_leader = known.leadership == self._router.leadership(one.group_id)
+        return is_same_leader and self._router.keeps_up(local)
+
+    async def _ask_leader(self, deadline: Deadline, one: FetchedPartition) -> None:
+        queries = [
+            admin.OffsetQuery(start=pb.StartPosition(earliest=pb.Earliest())),
+            admin.OffsetQuery(),
+            admin.OffsetQuery(include_uncommitted=True),
+        ]
+        leadership = self._router.leadership(one.group_id)
+        try:
+            first, stable, end = await self._offsets.of_partition(
+                one.group_id, queries, pb.TIME_BY_APPENDED, deadline
+            )
+        except RequestRefused as refused:
+            one.refused = refused
+            return
+        one.first_offset = first.offset
+        one.stable_offset, one.end_offset = stable.offset, end.offset
+        if len(self._confirmed) >= _CONFIRMATIONS_MAX:
+            self._confirmed.clear()
+        expires_at = asyncio.get_running_loop().time() + CONFIRMED_S
+        self._confirmed[one.group_id] = _Confirmation(
+            leadership, one.stable_offset, one.end_offset, expires_at
+        )
+        self._update(one, one.local)
+
+    def _update(self, one: FetchedPartition, local: LocalReplica | None) -> None:
+        """The bounds only rise, so the higher of two values is the newer one."""
+        if local is not None:
+            machine = local.store.machine
+            one.first_offset = max(one.first_offset, machine.first_offset)
+            one.end_offset = max(one.end_offset, machine.next_offset)
+            one.stable_offset = max(one.stable_offset, machine.stable_offset)
+        if not one.first_offset <= one.offset <= one.end_offset:
+            text = f"offset {one.offset} is not within {one.first_offset} to {one.end_offset}"
+            one.refused = RequestRefused("OFFSET_OUT_OF_RANGE", text)
+
+    def _is_behind(self, one: FetchedPartition, local: LocalReplica) -> bool:
+        """Returns whether an empty result would hide records that other replicas may have."""
+        if one.offset < one.readable_in(local):
+            return False
+        return one.offset < one.readable_end or not self._router.keeps_up(local)
+
+    def _missing_bytes(self, partitions: Sequence[FetchedPartition], min_bytes: int) -> int:
+        for one in partitions:
+            if min_bytes <= 0 or one.offset >= one.readable_end:
+                continue
+            if one.local is None:
+                return 0
+            if one.offset < (end := one.readable_in(one.local)):
+                min_bytes -= _stored_bytes(one.local, one.offset, end, min_bytes)
+        return min_bytes
+
+    async def _await_bytes(
+        self,
+        partitions: Sequence[FetchedPartition],
+        call: Call,
+        missing: int,
+        deadline: Deadline,
+        woken: asyncio.Event,
+    ) -> None:
+        # The bytes ever stored, the readable end, and whether that is the partition's end.
+        counted: dict[FetchedPartition, tuple[int, int, bool]] = {}
+
+        def moved(one: FetchedPartition, local: LocalReplica) -> None:
+            nonlocal missing
+            machine = local.store.machine
+            end = machine.stable_offset if one.committed_only else machine.next_offset
+            stored_bytes, counted_end, was_whole = counted[one]
+            is_whole = end == machine.next_offset
+            if end > max(one.offset, counted_end):
+                if was_whole and is_whole:
+                    missing -= machine.stored_bytes_ever - stored_bytes
+                else:  # The end of a transaction reveals records without adding bytes.
+                    missing -= _stored_bytes(local, max(one.offset, counted_end), end, missing)
+            counted[one] = machine.stored_bytes_ever, end, is_whole
+            if missing <= 0 or machine.first_offset > one.offset:
+                woken.set()
+
+        tasks = TaskGroup("fetch")
+        try:
+            with ExitStack() as listening, suppress(TimeoutError):
+                for one in partitions:
+                    if one.local is None:
+                        tasks.start(self._watch_remote(one, call, woken.set), name="watch")
+                        continue
+                    store, listener = one.local.store, partial(moved, one, one.local)
+                    machine, end = store.machine, one.readable_in(one.local)
+                    counted[one] = machine.stored_bytes_ever, end, end == machine.next_offset
+                    store.listeners.append(listener)
+                    listening.callback(store.listeners.remove, listener)
+                async with asyncio.timeout_at(deadline.at):
+                    await woken.wait()
+        finally:
+            await tasks.cancel_and_wait()
+
+    async def _read_local(
+        self, one: FetchedPartition, local: LocalReplica, bytes_max: int
+    ) -> list[wire.Delivery]:
+        assert one.topic is not None
+        self._update(one, local)  # Retention may have passed the offset meanwhile.
+        if one.refused is not None or one.offset >= one.readable_in(local):
+            return []
+        cursor = Cursor(one.partition, one.group_id, one.offset)
+        cursor.includes_uncommitted = not one.committed_only
+        try:
+            if bytes_max < TURN_BYTES:
+                cursor.until = _end_within(local, one.offset, bytes_max)
+            responses = LocalSource(cursor, local, one.topic.topic_id).take()
+        except (CorruptEntry, CorruptRow) as error:
+            if await self._router.repair(local, error):
+                return []
+            raise refused_of(error) from error
+        one.offset = cursor.next_offset
+        return [response.delivery for response in responses if response.HasField("delivery")]
+
+    async def _read_remote(
+        self, one: FetchedPartition, call: Call, bytes_max: int
+    ) -> list[wire.Delivery]:
+        deliveries: list[wire.Delivery] = []
+        if one.offset >= one.readable_end:
+            return deliveries
+        try:
+            responses = self._follow(one, call, until_offset=one.readable_end)
+            async with asyncio.timeout(ASK_S), aclosing(responses):
+                async for response in responses:
+                    if response.HasField("delivery"):
+                        deliveries.append(response.delivery)
+                        one.offset = response.delivery.next_offset
+                        if (bytes_max := bytes_max - len(response.delivery.batch)) <= 0:
+                            break
+                    elif response.HasField("end_of_partition"):
+                        if response.end_of_partition.HasField("error"):
+                            raise RequestRefused.from_error(response.end_of_partition.error)
+                        one.offset = one.readable_end
+        except (TimeoutError, RequestRefused) as error:
+            if not deliveries:
+                raise RequestRefused("NOT_LEADER", f"no replica can be read: {error}") from error
+        return deliveries
+
+    async def _watch_remote(
+        self, one: FetchedPartition, call: Call, wake: Callable[[], None]
+    ) -> None:
+        try:
+            async with aclosing(self._follow(one, call, until_offset=None)) as responses:
+                async for response in responses:
+                    if response.HasField("delivery"):
+                        one.end_offset = max(one.end_offset, response.delivery.next_offset)
+                        if one.committed_only:
+                            one.stable_offset = response.delivery.next_offset
+                        break
+        except RequestRefused as refused:
+            one.refused = RequestRefused("NOT_LEADER", f"no replica can be read: {refused}")
+        wake()
+
+    def _follow(
+        self, one: FetchedPartition, call: Call, *, until_offset: int | None
+    ) -> AsyncGenerator[wire.ReadResponse, None]:
+        assert one.topic is not None
+        start = pb.StartPosition(offset=one.offset)
+        wanted = pb.ReadPartition(partition=one.partition, start=start, until_offset=until_offset)
+        request = pb.ReadRequest(
+            topic=one.topic.name,
+            topic_id=one.topic.topic_id,
+            partitions=[wanted],
+            follow=True,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+            include_uncommitted=not one.committed_only,
+        )
+        # Every response is taken at once, so this reader never has to be dropped.
+        return self._reading.read(request, call, drop=lambda: None)
+
+
+def _stored_bytes(local: LocalReplica, offset: int, end: int, enough: int) -> int:
+    """Counts the bytes from `offset` to `end`. If that is not cheap, it assumes enough."""
+    if enough == 1:
+        return enough
+    size = 0
+    with suppress(CorruptRow):  # Reading will repair the row.
+        rows = takewhile(lambda row: row.base_offset < end, local.store.live_rows(offset))
+        for count, row in enumerate(rows):
+            size += row_bytes(row)
+            if size >= enough or count == _ROWS_MAX:
+                break
+        else:
+            return size or enough  # Only removed records remain, which the reader must skip.
+    return enough
+
+
+def _end_within(local: LocalReplica, offset: int, bytes_max: int) -> int | None:
+    """Returns the end of the batch with which `bytes_max` is reached."""
+    for count, row in enumerate(local.store.live_rows(offset)):
+        bytes_max -= row_bytes(row)
+        if bytes_max <= 0 or count == _ROWS_MAX:
+            return row.next_offset
+    return None

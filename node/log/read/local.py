@@ -1,0 +1,199 @@
+"""Reads a partition from this node's replica.
+
+Applied entries are committed, so they are a prefix of the log of every future leader. Reading them
+needs no check of leadership, and is unaffected by elections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from cluster.interfaces import CorruptEntry, CorruptRow
+from node.base.records.batches import pieces
+from node.base.records.compression import COMPRESSED, decompressed
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.records.sparse import is_dense, places_of, surviving
+from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits, record_skipped
+from node.partition.commands import ADDRESSED
+from node.partition.offset_bits import runs
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import row_bytes, row_features
+from node.store.storage.record_index import RecordRow
+from node.v1 import wire_pb2 as wire
+
+# A partition sends this much, and at least one batch, before the next one has its turn.
+TURN_BYTES = 256 << 10
+# This covers the fields of a response besides its batch.
+_ENVELOPE_BYTES = 256
+_PAUSE_S, _PAUSE_S_MAX = 0.02, 0.5
+_UNLIMITED = ReceiveLimits(MESSAGE_BYTES_MAX, accepts_zstd=False)
+
+
+@dataclass(slots=True, eq=False)
+class Cursor:
+    """Tracks a Read in one partition."""
+
+    partition: int
+    group_id: int
+    next_offset: int = 0  # Everything below it has been sent.
+    until: int | None = None  # The Read ends before this offset.
+    known_end: int = 0  # The partition is known to reach this offset.
+    includes_uncommitted: bool = False  # It also reads the records of open transactions.
+    has_ended: bool = False
+    behind_since: float | None = None  # Since then only other replicas may have its next record.
+    failures: int = 0  # consecutive failures to reach another node, since `failing_since`
+    failing_since: float | None = None
+    is_error_reported: bool = False
+
+    @property
+    def pause_s(self) -> float:
+        """The delay before the next attempt."""
+        return min(_PAUSE_S * 2.0 ** min(self.failures, 10), _PAUSE_S_MAX)
+
+
+class LocalSource:
+    """Reads the records at a cursor, by default uncompressed and in the largest messages."""
+
+    def __init__(
+        self, cursor: Cursor, local: LocalReplica, topic_id: str, limits: ReceiveLimits = _UNLIMITED
+    ) -> None:
+        self.cursor = cursor
+        self.local = local
+        self.has_more = True
+        self._topic_id = topic_id
+        self._limits = limits
+        self._ready: Callable[[LocalSource], None] = lambda _source: None
+
+    def listen(self, ready: Callable[[LocalSource], None]) -> None:
+        """Calls `ready` whenever there may be more records, until `close` is called."""
+        self._ready = ready
+        self.local.store.listeners.append(self._store_changed)
+
+    def close(self) -> None:
+        self.local.store.listeners.remove(self._store_changed)
+
+    def _store_changed(self) -> None:
+        self._ready(self)
+
+    def take(self) -> list[wire.ReadResponse]:
+        """Returns up to about TURN_BYTES of responses, and advances the cursor. Raises CorruptEntry
+        or CorruptRow only when all records before the damage have been returned."""
+        cursor, machine = self.cursor, self.local.store.machine
+        # This replica filters the aborted records, so only its own stable offset is safe.
+        readable = machine.next_offset if cursor.includes_uncommitted else machine.stable_offset
+        begin, until = machine.live_offset(cursor.next_offset), cursor.until
+        end = readable if until is None else min(readable, until)
+        responses: list[wire.ReadResponse] = []
+        at, size = begin, 0
+        try:
+            for row in self.local.store.live_rows(begin) if begin < end else ():
+                if row.base_offset >= end or (size and size + row_bytes(row) > TURN_BYTES):
+                    break
+                batch = self._batch(row)
+                first = max(at, row.base_offset)
+                at = min(row.next_offset, end)
+                # The fixed cost keeps thousands of small batches from stalling the node.
+                size += _ENVELOPE_BYTES + len(batch)
+                if not row_features(row) & ADDRESSED:  # Others belong to one subscription.
+                    responses += self._responses(row, batch, first, at)
+        except (CorruptEntry, CorruptRow):
+            if at == begin:
+                raise
+        # A replica that is being deleted has no rows, although its state machine reports records.
+        has_found = at > begin
+        at = machine.live_offset(at)
+        cursor.next_offset = at
+        if until is not None and at >= until:
+            ended = wire.EndOfPartition(partition=cursor.partition, next_offset=at)
+            responses.append(wire.ReadResponse(end_of_partition=ended))
+        self.has_more = has_found and at < readable
+        return responses
+
+    def _batch(self, row: RecordRow) -> bytes:
+        """Returns the batch as it is sent, which may be thousands of times its stored size."""
+        batch = self.local.store.batch(row)
+        if row_features(row) & COMPRESSED and not self._limits.accepts_zstd:
+            return decompressed(batch)
+        return batch
+
+    def _responses(
+        self, row: RecordRow, batch: bytes, first: int, end: int
+    ) -> list[wire.ReadResponse]:
+        """Returns the visible records of the batch from `first` up to, but excluding, `end`."""
+        machine = self.local.store.machine
+        removed = machine.compacted.bits(row.base_offset, row.record_count)
+        if removed or not is_dense(batch, row.record_count):
+            place, batch = surviving(batch, removed)
+            if place is None:
+                return []
+            row = row._replace(
+                base_offset=row.base_offset + place, record_count=places_of(batch)[-1] + 1
+            )
+            first, end = max(first, row.base_offset), min(end, row.next_offset)
+            if first >= end:
+                return []
+        if not machine.redrives.is_used:
+            return self._deliveries(row, batch, first, end)
+        responses: list[wire.ReadResponse] = []
+        for begin, last in runs(first, machine.redrives.present(first, end - first)):
+            responses += self._deliveries(row, batch, begin, last + 1)
+        return responses
+
+    def _deliveries(
+        self, row: RecordRow, batch: bytes, first: int, end: int
+    ) -> list[wire.ReadResponse]:
+        """Returns the batch unchanged if possible, and otherwise cuts it."""
+        response = wire.ReadResponse()
+        delivery = response.delivery  # Filling it in place avoids a copy of the batch.
+        delivery.partition = self.cursor.partition
+        delivery.base_offset = row.base_offset
+        delivery.next_offset = row.next_offset
+        delivery.append_time_ms = row.append_time_ms
+        delivery.batch = batch
+        delivery.leader_epoch = self.local.group.term
+        delivery.topic_id = self._topic_id
+        is_whole = end - first == row.record_count
+        if is_whole and len(batch) + _ENVELOPE_BYTES <= self._limits.message_bytes_max:
+            return [response]
+        return list(cut_delivery(delivery, first=first, end=end, limits=self._limits))
+
+
+def local_voter(router: PartitionRouter, group_id: int) -> LocalReplica | None:
+    """Returns the group's replica on this node if it is a voter and has not failed."""
+    local = router.local(group_id)
+    if local is None or local.group.failure is not None:
+        return None
+    return local if local.group.configuration.is_voter(local.group.replica_id) else None
+
+
+def cut_delivery(
+    delivery: wire.Delivery, *, first: int, end: int, limits: ReceiveLimits
+) -> Iterator[wire.ReadResponse]:
+    """Yields the records from `first` up to, but excluding, `end`, uncompressed and in messages
+    that fit the limits. A record that cannot fit is reported as skipped."""
+    base_offset = delivery.base_offset
+    for piece in pieces(
+        delivery.batch,
+        first=first - base_offset,
+        last=end - base_offset - 1,
+        bytes_max=limits.message_bytes_max - _ENVELOPE_BYTES,
+        uncompressed_bytes_max=BYTES_LIMIT,
+    ):
+        offset = base_offset + piece.first
+        if piece.batch is None:
+            skipped = record_skipped(limits, delivery.partition, offset)
+            yield wire.ReadResponse(record_skipped=skipped)
+        else:
+            yield wire.ReadResponse(
+                delivery=wire.Delivery(
+                    partition=delivery.partition,
+                    base_offset=offset,
+                    next_offset=base_offset + piece.last + 1,
+                    append_time_ms=delivery.append_time_ms,
+                    batch=piece.batch,
+                    leader_epoch=delivery.leader_epoch,
+                    topic_id=delivery.topic_id,
+                )
+            )

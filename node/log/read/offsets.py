@@ -1,0 +1,240 @@
+"""Finds where partitions begin and end, and which offset belongs to a time.
+
+The leader answers after a ReadIndex, so a result includes every record that was acknowledged to any
+client before the query.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from node.base.records.batches import first_created, records_of
+from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX
+from node.base.records.sparse import surviving
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, not_enabled
+from node.base.rpc.fan_out import ask_all
+from node.base.rpc.field_masks import refuse_unknown_fields
+from node.partition.offset_bits import run_bits
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import PartitionStore, StoredBatch
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.records_pb2 import Record
+
+_SEARCHES_MAX = 64
+
+_QUERIES_PER_TURN = 1_000
+
+
+class Offsets:
+    """Sends offset queries to partition leaders, and serves them on this node."""
+
+    def __init__(self, router: PartitionRouter) -> None:
+        self._router = router
+        self._find = router.offer(
+            "partition.find_offsets",
+            admin.ListOffsetsRequest,
+            admin.ListOffsetsResponse,
+            self._find_here,
+        )
+        # By group and time: all records below this offset were created earlier. That stays true, so
+        # a long search can resume where an earlier one timed out.
+        self._searched: dict[tuple[int, int], int] = {}
+
+    async def of_partition(
+        self,
+        group_id: int,
+        queries: Sequence[admin.OffsetQuery],
+        by: pb.TimeBy,
+        deadline: Deadline,
+    ) -> list[admin.OffsetResult]:
+        """Returns one result for each validated query of one partition. All results describe the
+        same moment, after the call began. Raises RequestRefused."""
+        request = admin.ListOffsetsRequest(queries=queries, by=by)
+        response = await self._router.ask(group_id, self._find, request, deadline)
+        return list(response.results)
+
+    async def of_topic(
+        self,
+        topic: Topic,
+        queries: Sequence[admin.OffsetQuery],
+        by: pb.TimeBy,
+        deadline: Deadline,
+    ) -> list[admin.OffsetResult]:
+        """Returns a result for each validated query, in order, with its partition's error if
+        any."""
+        places_of: dict[int, list[int]] = {}
+        for place, query in enumerate(queries):
+            places_of.setdefault(query.partition, []).append(place)
+
+        async def ask(partition: int) -> list[admin.OffsetResult]:
+            known = await self._router.with_partition(topic, partition, deadline)
+            group_id = self._router.group_id(known, partition)
+            wanted = [queries[place] for place in places_of[partition]]
+            return await self.of_partition(group_id, wanted, by, deadline)
+
+        results: dict[int, admin.OffsetResult] = {}
+        answers = await ask_all(
+            list(places_of), ask, comes_last=partial(self._router.lacks_leader, topic)
+        )
+        for (partition, places), answer in zip(places_of.items(), answers, strict=True):
+            for number, place in enumerate(places):
+                if isinstance(answer, RequestRefused):
+                    results[place] = admin.OffsetResult(partition=partition, error=answer.error)
+                else:
+                    results[place] = answer[number]
+        return [results[place] for place in range(len(queries))]
+
+    # --- on the leader ---------------------------------------------------------------------------
+
+    async def _find_here(
+        self, local: LocalReplica, request: admin.ListOffsetsRequest
+    ) -> admin.ListOffsetsResponse:
+        term = local.group.term
+        await local.group.read_index()
+        response = admin.ListOffsetsResponse()
+        by_created = request.by == pb.TIME_BY_CREATED
+        # The bounds are read before the next await, so that all results describe one moment.
+        machine, times = local.store.machine, _RecordTimes(local.store, by_created=by_created)
+        first_offset, next_offset = machine.first_offset, machine.next_offset
+        stable_offset = machine.stable_offset
+        for number, query in enumerate(request.queries, 1):
+            if not number % _QUERIES_PER_TURN:
+                await asyncio.sleep(0)
+            start, end = query.start, next_offset if query.include_uncommitted else stable_offset
+            match start.WhichOneof("at"):
+                case "offset" if start.offset > next_offset:
+                    refused = out_of_range(
+                        local.partition, start.offset, earliest=first_offset, latest=next_offset
+                    )
+                    response.results.add(partition=local.partition, error=refused.error)
+                    continue
+                case "offset":
+                    offset = machine.live_offset(start.offset)
+                case "earliest":
+                    offset = first_offset
+                case "time_ms" if by_created:
+                    offset = await self._created_at(local, start.time_ms, end)
+                case "time_ms":
+                    offset = min(local.store.offset_appended_at(start.time_ms), end)
+                case _:
+                    offset = end
+            time_ms = await times.at(machine.live_offset(offset)) if offset < end else None
+            response.results.add(
+                partition=local.partition, offset=offset, time_ms=time_ms, leader_epoch=term
+            )
+        return response
+
+    async def _created_at(self, local: LocalReplica, time_ms: int, end: int) -> int:
+        """Returns the first offset of a record created at or after the time, or at most `end`."""
+        store, key = local.store, (local.group_id, time_ms)
+        offset = self._searched.pop(key, 0)
+        while offset < end:
+            search = store.search_created(time_ms, from_offset=offset)
+            if search.row is not None:
+                # The first records of the row may have been trimmed.
+                first = max(store.machine.first_offset, search.row.base_offset)
+                found = _first_created(store, first, time_ms)
+                if found is not None:
+                    return min(found, end)
+            offset = end if search.resume_offset is None else search.resume_offset
+            self._searched.pop(key, None)  # The oldest entry is evicted first.
+            self._searched[key] = min(offset, end)
+            if len(self._searched) > _SEARCHES_MAX:
+                del self._searched[next(iter(self._searched))]
+            await asyncio.sleep(0)  # The search has scanned up to 1,000 rows.
+        return end
+
+
+def check_queries(queries: Sequence[admin.OffsetQuery], by: int) -> None:
+    """Raises RequestRefused if a query is invalid regardless of what the partitions hold."""
+    check_time_by(by)
+    for number, query in enumerate(queries):
+        if query.HasField("start"):
+            check_start(f"queries[{number}].start", query.start)
+
+
+def check_start(field: str, start: pb.StartPosition) -> None:
+    match start.WhichOneof("at"):
+        case None:
+            refuse_unknown_fields(start, field)
+            raise bad_request(field, "names no place: offset, time_ms, earliest or latest")
+        case "offset":
+            check_number(f"{field}.offset", start.offset)
+        case "time_ms" if not 0 <= start.time_ms <= NUMBER_MAX:
+            raise bad_request(f"{field}.time_ms", f"{start.time_ms} is not within 0 to 2^53-1")
+
+
+def check_number(field: str, value: int) -> None:
+    if value > NUMBER_MAX:
+        raise bad_request(field, f"{value} is above 2^53-1")
+
+
+def out_of_range(partition: int, offset: int, *, earliest: int, latest: int) -> RequestRefused:
+    return RequestRefused(
+        "OFFSET_OUT_OF_RANGE",
+        f"partition {partition} has no record {offset} yet, its next offset is {latest}",
+        earliest_offset=earliest,
+        latest_offset=latest,
+    )
+
+
+def check_time_by(by: int) -> None:
+    if by not in pb.TimeBy.values():
+        raise not_enabled(f"time_by_{by}")
+
+
+class _RecordTimes:
+    """Looks up when records were appended or created. Parsing a batch takes time in proportion to
+    its size, so this caches the last one and yields to other tasks before the next."""
+
+    def __init__(self, store: PartitionStore, *, by_created: bool) -> None:
+        self._store = store
+        self._by_created = by_created
+        self._opened: tuple[int, Sequence[bytes]] = 0, ()  # a base offset and the records
+
+    async def at(self, offset: int) -> int | None:
+        """Returns None if the record has been trimmed."""
+        row = self._store.find(offset)
+        if row is None or not self._by_created:
+            return None if row is None else row.append_time_ms
+        base_offset, records = self._opened
+        if not records or row.base_offset != base_offset:
+            await asyncio.sleep(0)
+            if not self._store.find(offset) or (stored := _stored(self._store, offset)) is None:
+                return None
+            row = stored.row
+            records = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+            self._opened = row.base_offset, records
+        record = Record.FromString(records[offset - row.base_offset])
+        return record.timestamp_ms if record.HasField("timestamp_ms") else row.append_time_ms
+
+
+def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> int | None:
+    """Returns the first offset of a record created at or after the time. The search begins at
+    `first_offset` and ends with its batch."""
+    stored = _stored(store, first_offset)
+    if stored is None:
+        return None
+    row, batch = stored.row, stored.batch
+    skipped: int | None = 0
+    omitted = store.machine.compacted.bits(row.base_offset, row.record_count)
+    if omitted := omitted | run_bits(0, first_offset - row.base_offset):
+        skipped, batch = surviving(batch, omitted)
+    if skipped is None:
+        return None
+    place = first_created(
+        batch, time_ms, append_time_ms=row.append_time_ms, uncompressed_bytes_max=BYTES_LIMIT
+    )
+    return None if place is None else row.base_offset + skipped + place
+
+
+def _stored(store: PartitionStore, offset: int) -> StoredBatch | None:
+    """Returns the batch that holds the offset, or None if it was trimmed."""
+    found = store.read(offset, bytes_max=0, end_offset=offset + 1)
+    return found[0] if found and found[0].row.base_offset <= offset else None

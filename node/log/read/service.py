@@ -1,0 +1,107 @@
+"""Serves Read, which streams a topic's partitions through any node without a subscription."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+
+from node.base.records.sparse import delivered_offsets
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, reason_of
+from node.log.read.budget import ReadBudget
+from node.log.read.request import check_limits, check_partitions
+from node.log.read.session import ReadContext, ReadSession
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+
+# Ends the task of a reader that holds memory and has stopped reading.
+Evict = Callable[[asyncio.Task[Any]], object]
+
+_EVENTS_WITH_ERRORS = ("status", "end_of_partition", "record_skipped")
+
+
+class ReadService:
+    """Rejects Reads beyond `streams_max` with THROTTLED, and makes them wait while their clients
+    have yet to receive `bytes_max` in total."""
+
+    def __init__(self, node: ReadContext, *, streams_max: int, bytes_max: int) -> None:
+        self._node = node
+        self._counters = node.counters
+        self._streams_max = streams_max
+        self.budget = ReadBudget(bytes_max)
+
+    def count_sent(self, delivery: wire.Delivery) -> int:
+        """Counts a delivery to a reader or to a stream's consumer, and returns its records."""
+        count = len(delivered_offsets(delivery))
+        self._counters.read_records += count
+        self._counters.read_bytes += len(delivery.batch)
+        return count
+
+    def read_forwarded(
+        self, request: pb.ReadRequest, call: Call
+    ) -> AsyncGenerator[wire.ReadResponse, None]:
+        """Serves another node. Each partition that cannot be served here ends with NOT_LEADER."""
+        return self.read(request, call, is_forwarded=True)
+
+    async def read(
+        self,
+        request: pb.ReadRequest,
+        call: Call,
+        *,
+        drop: Callable[[], object] | None = None,
+        evict: Evict = asyncio.Task.cancel,
+        is_forwarded: bool = False,
+    ) -> AsyncGenerator[wire.ReadResponse, None]:
+        """Raises RequestRefused before anything is sent. Later errors end only their partition.
+
+        A stalled reader (see BudgetShare) is ended by `drop`, or without one by `evict`, which
+        receives the iterating task. A caller that passes `drop` must call `count_sent` itself.
+        """
+        self._refuse_if_full()
+        router, task = self._node.router, asyncio.current_task()
+        assert task is not None, "a generator runs in the task that iterates it"
+        self._counters.read_streams_now += 1
+        try:
+            limits = check_limits(request)
+            topic_id = request.topic_id if request.HasField("topic_id") else None
+            topic = await router.topic(request.topic, topic_id, Deadline.of(call))
+            highest = max((one.partition for one in request.partitions), default=0)
+            topic = await router.with_partition(topic, highest, Deadline.of(call))
+            wanted = check_partitions(request, topic)
+            session = ReadSession(
+                self._node,
+                topic=topic,
+                request=request,
+                limits=limits,
+                is_forwarded=is_forwarded,
+                budget=self.budget,
+                drop=drop or partial(evict, task),
+            )
+            async with aclosing(session.responses(wanted)) as responses:
+                async for response in responses:
+                    event = response.WhichOneof("event")
+                    if not is_forwarded and event in _EVENTS_WITH_ERRORS:
+                        if (notice := getattr(response, event)).HasField("error"):
+                            self._counters.count_error(reason_of(notice.error))
+                    elif event == "delivery" and not (is_forwarded or drop):
+                        self.count_sent(response.delivery)
+                    yield response
+                    del response  # An idle stream would otherwise keep it in memory.
+        finally:
+            self._counters.read_streams_now -= 1
+
+    def _refuse_if_full(self) -> None:
+        if self._node.draining.is_set():
+            raise RequestRefused(
+                "NODE_DRAINING", "the node is shutting down: read through another one"
+            )
+        if self._counters.read_streams_now >= self._streams_max:
+            self._counters.throttled_requests += 1
+            raise RequestRefused(
+                "THROTTLED",
+                f"the limit of {self._streams_max} Read streams is reached",
+                retry_after_ms=1_000,
+            )

@@ -1,0 +1,537 @@
+"""Serves one Read. Its partitions take turns, each read from this node's replica or another node.
+
+    resolve the start ──► placed at a LocalSource or a RelaySource ◄── pause
+           │                    │                   │                    ▲
+           └─► refused          └─► ended           └────────────────────┘
+                                                 the replica or stream is lost
+
+Sources that may have responses wait in `_ready`. A turn is bounded, and the next one begins only
+when the stream has accepted the responses of the last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass
+
+from cluster import features
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.records.sparse import delivered_offsets
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.peer_channel import NodeChannels
+from node.log.read.budget import BudgetShare, ReadBudget
+from node.log.read.growth import HeldCursors
+from node.log.read.local import Cursor, LocalSource, cut_delivery, local_voter
+from node.log.read.offsets import Offsets
+from node.log.read.relay import RelaySource, relay_request
+from node.log.read.request import ReceiveLimits
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.service import growth_messages
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import messaging_pb2 as pb
+
+HEARTBEAT_S, _REVIEW_S = 15.0, 1.0
+# While a start may be beyond the end, nothing is sent for this long, so the call can still fail.
+_REFUSE_S = 1.0
+# A replica with nothing new for this long is abandoned if it has no leader, lacks records that are
+# known to exist, or has a full disk.
+_BEHIND_S_MAX = 5.0
+_OFFSET_QUERIES_MAX = 64  # concurrent ones
+
+Source = LocalSource | RelaySource
+
+
+@dataclass(frozen=True, slots=True)
+class ReadContext:
+    """Holds the services of a node that all its Reads use."""
+
+    router: PartitionRouter
+    offsets: Offsets
+    channels: NodeChannels
+    draining: asyncio.Event  # Once it is set, streams end with a GoAway.
+    counters: NodeCounters
+    wall_ms: Callable[[], int]  # for heartbeats
+
+
+class ReadSession:
+    """Produces the responses of one Read. Call `responses` only once.
+
+    If the Read `is_forwarded` by another node, its offsets are already validated, and partitions
+    without a replica here end with NOT_LEADER. See BudgetShare for `drop`.
+    """
+
+    def __init__(
+        self,
+        node: ReadContext,
+        *,
+        topic: Topic,
+        request: pb.ReadRequest,
+        limits: ReceiveLimits,
+        is_forwarded: bool,
+        budget: ReadBudget,
+        drop: Callable[[], object],
+    ) -> None:
+        self._node = node
+        self._router = node.router
+        self._topic = topic
+        self._request = request
+        self._limits = limits
+        self._is_forwarded = is_forwarded
+        self._woken = asyncio.Event()
+        self._share = BudgetShare(budget, wake=self._woken.set, drop=drop)
+        self._turn_bytes = 0  # of batches
+        self._cursors: dict[int, Cursor] = {}  # by partition
+        self._unplaced: list[Cursor] = []
+        self._held = None if request.partitions else HeldCursors(self._cursors)
+        self._announcement: wire.ReadResponse | None = None  # of added partitions
+        self._local: dict[int, LocalSource] = {}  # by partition
+        self._ready: dict[Source, None] = {}
+        self._notices: dict[int, wire.ReadResponse] = {}  # by partition; these are sent first
+        self._records_left = request.max_records or None
+        self._bytes_left = request.max_bytes or None
+        self._has_sent = self._is_full = False
+        # Partitions whose start may be beyond the end, until their leaders have answered.
+        self._unchecked: dict[int, None] = {}
+        self._has_begun = False
+        self._failure: BaseException | None = None
+        self._query_slots = asyncio.Semaphore(_OFFSET_QUERIES_MAX)
+        self._tasks = TaskGroup("read", on_failure=self._failed)
+
+    async def responses(
+        self, wanted: Sequence[pb.ReadPartition]
+    ) -> AsyncGenerator[wire.ReadResponse, None]:
+        loop = asyncio.get_running_loop()
+        if self._held is not None and not self._request.follow:
+            wanted = await self._with_added(wanted)
+        self._tasks.start(self._follow_draining(), name="draining")
+        router, topic = self._router, self._topic
+        for partition in sorted(wanted, key=lambda at: router.lacks_leader(topic, at.partition)):
+            self._begin(partition)
+        if self._request.follow and (self._held is not None or self._request.partition_epoch):
+            self._tasks.start(self._follow_growth(), name="growth")
+        heartbeat_at, review_at = loop.time() + HEARTBEAT_S, loop.time() + _REVIEW_S
+        refuse_until = loop.time() + _REFUSE_S
+        try:
+            while self._unchecked and self._failure is None and loop.time() < refuse_until:
+                await self._wait(refuse_until)
+            self._has_begun = True
+            while not self._is_full:
+                if self._failure is not None:
+                    raise self._failure
+                if self._node.draining.is_set():
+                    yield wire.ReadResponse(go_away=wire.GoAway(grace_ms=0))
+                    raise RequestRefused("NODE_DRAINING", "the node is shutting down")
+                if loop.time() >= review_at:
+                    review_at = loop.time() + _REVIEW_S
+                    self._review()
+                self._place()
+                if (turn := self._turn()) is not None:
+                    while turn:
+                        yield turn.popleft()  # No reference to a sent response remains.
+                        heartbeat_at = loop.time() + HEARTBEAT_S
+                        self._share.note_progress()
+                    self._share.release()
+                    await asyncio.sleep(0)
+                elif all(cursor.has_ended for cursor in self._cursors.values()):
+                    return
+                elif loop.time() < heartbeat_at:
+                    await self._wait(min(heartbeat_at, review_at))
+                else:
+                    heartbeat_at = loop.time() + HEARTBEAT_S
+                    heartbeat = wire.Heartbeat(sent_at_ms=self._node.wall_ms())
+                    yield wire.ReadResponse(heartbeat=heartbeat)
+        finally:
+            self._share.close()
+            for local in self._local.values():
+                local.close()
+            await self._tasks.cancel_and_wait()
+
+    # --- start positions -------------------------------------------------------------------------
+
+    def _begin(self, wanted: pb.ReadPartition) -> None:
+        """Creates a cursor. Bounds that only the leader knows are resolved in the background."""
+        cursor = Cursor(wanted.partition, self._topic.group_ids[wanted.partition])
+        cursor.includes_uncommitted = self._request.include_uncommitted
+        self._cursors[cursor.partition] = cursor
+        if wanted.HasField("until_offset"):
+            cursor.until = wanted.until_offset
+        start = wanted.start.WhichOneof("at")
+        if start == "offset":
+            cursor.next_offset = cursor.known_end = wanted.start.offset
+            if not self._is_forwarded and not self._is_start_applied(cursor):
+                self._unchecked[cursor.partition] = None
+        is_start_known = not (start in ("latest", "time_ms") or cursor.partition in self._unchecked)
+        if self._is_forwarded or (is_start_known and self._request.follow):
+            self._unplaced.append(cursor)
+        else:
+            self._tasks.start(self._resolve(cursor, wanted), name=f"begin {cursor.partition}")
+
+    async def _with_added(self, wanted: Sequence[pb.ReadPartition]) -> list[pb.ReadPartition]:
+        """A node with an old catalog would end the Read without the added partitions."""
+        self._topic = await self._router.latest(self._topic)
+        added = range(len(wanted), self._topic.partitions)
+        return [*wanted, *(pb.ReadPartition(partition=n, start=wanted[0].start) for n in added)]
+
+    async def _follow_growth(self) -> None:
+        self._announce_growth()
+        async for topic, added in self._router.growths(self._topic):
+            self._topic = topic
+            self._announce_growth()
+            for partition in added if self._held is not None else ():
+                self._begin(pb.ReadPartition(partition=partition))
+            self._woken.set()
+
+    def _announce_growth(self) -> None:
+        epoch = self._topic.partition_epoch
+        if 0 < self._request.partition_epoch < epoch:
+            added = pb.PartitionsAdded(partition_epoch=epoch, growths=growth_messages(self._topic))
+            self._announcement = wire.ReadResponse(partitions_added=added)
+            self._woken.set()
+
+    def _is_start_applied(self, cursor: Cursor) -> bool:
+        """Returns whether the start is 0 or applied here, and so not beyond the partition's end."""
+        if not cursor.next_offset:
+            return True
+        local = self._router.local(cursor.group_id)
+        return local is not None and local.store.machine.next_offset >= cursor.next_offset
+
+    async def _resolve(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
+        queries = [
+            admin.OffsetQuery(
+                partition=wanted.partition,
+                start=start,
+                include_uncommitted=cursor.includes_uncommitted,
+            )
+            for start in (wanted.start, None)
+        ]
+        results = await self._query_offsets(cursor, queries)
+        self._unchecked.pop(cursor.partition, None)
+        self._woken.set()
+        if results is None:
+            return
+        first, latest = results
+        if first.HasField("error"):
+            self._reject_start(cursor, RequestRefused.from_error(first.error))
+            return
+        cursor.next_offset = cursor.known_end = first.offset
+        if not self._request.follow:
+            end = latest.offset
+            cursor.until = end if cursor.until is None else min(cursor.until, end)
+            cursor.known_end = max(cursor.known_end, cursor.until)
+        self._unplaced.append(cursor)
+
+    def _reject_start(self, cursor: Cursor, refused: RequestRefused) -> None:
+        """Refuses the call, or ends only the partition if responses have been sent."""
+        if self._has_begun:
+            self._end(cursor, refused)
+            return
+        field = "start.offset"
+        for number, wanted in enumerate(self._request.partitions):
+            if wanted.partition == cursor.partition and wanted.HasField("start"):
+                field = f"partitions[{number}].start.offset"
+        refused.error.field_violations.add(field=field, description=refused.error.message)
+        self._failure = refused
+
+    async def _query_offsets(
+        self, cursor: Cursor, queries: Sequence[admin.OffsetQuery]
+    ) -> list[admin.OffsetResult] | None:
+        """Retries until a leader answers. Returns None if the partition ends first."""
+        while not cursor.has_ended:
+            try:
+                async with self._query_slots:
+                    results = await self._node.offsets.of_partition(
+                        cursor.group_id, queries, self._request.by, Deadline(HOLD_S)
+                    )
+            except RequestRefused as refused:
+                if not refused.error.retriable:
+                    self._end(cursor, refused)
+                    return None
+                self._note_failure(cursor)
+                await asyncio.sleep(cursor.pause_s)
+            else:
+                self._note_success(cursor)
+                return None if cursor.has_ended else results
+        return None
+
+    # --- placement -------------------------------------------------------------------------------
+
+    def _place(self) -> None:
+        """Assigns a source to every cursor that has none."""
+        if self._held is not None:
+            self._unplaced += self._held.release()
+        if not self._unplaced:
+            return
+        cursors, self._unplaced = self._unplaced, []
+        by_node: dict[int, list[Cursor]] = {}
+        for cursor in cursors:
+            if cursor.has_ended or (self._held and self._held.hold(self._topic, cursor)):
+                continue
+            if (local := self._serving_replica(cursor)) is not None:
+                self._read_locally(cursor, local)
+            elif self._is_forwarded:
+                text = f"no replica on node {self._router.node_id}"
+                self._end(cursor, RequestRefused("NOT_LEADER", text))
+            else:
+                node_id = self._router.other_node(cursor.group_id, cursor.failures)
+                by_node.setdefault(node_id, []).append(cursor)
+        for node_id, of_node in by_node.items():
+            if node_id:
+                self._read_remotely(node_id, of_node)
+            else:
+                self._retry_later(of_node)
+
+    def _serving_replica(self, cursor: Cursor) -> LocalReplica | None:
+        """Returns this node's replica if it is a voter and appears to keep up."""
+        if (local := local_voter(self._router, cursor.group_id)) is None:
+            return None
+        machine = local.store.machine
+        readable = machine.next_offset if cursor.includes_uncommitted else machine.stable_offset
+        if readable > cursor.next_offset or (
+            machine.next_offset >= cursor.known_end and self._router.keeps_up(local)
+        ):
+            cursor.behind_since = None
+            return local
+        now = asyncio.get_running_loop().time()
+        if cursor.behind_since is None:
+            cursor.behind_since = now
+        return local if now - cursor.behind_since < _BEHIND_S_MAX else None
+
+    def _read_locally(self, cursor: Cursor, local: LocalReplica) -> None:
+        source = LocalSource(cursor, local, self._topic.topic_id, self._limits)
+        source.listen(self._mark_ready)
+        self._local[cursor.partition] = source
+        self._mark_ready(source)
+        self._note_success(cursor)
+
+    def _read_remotely(self, node_id: int, cursors: Sequence[Cursor]) -> None:
+        request = relay_request(self._request, self._topic, cursors)
+        self._node.counters.forwarded_requests += 1
+        source = RelaySource(
+            cursors,
+            share=self._share,
+            ready=self._mark_ready,
+            on_served=self._note_success,
+            on_lost=self._retry_later,
+        )
+        channel = self._node.channels(node_id)
+        self._tasks.start(source.run(channel, request), name=f"relay from node {node_id}")
+
+    def _retry_later(self, cursors: list[Cursor]) -> None:
+        for cursor in cursors:
+            if not cursor.has_ended:
+                self._note_failure(cursor)
+                self._tasks.start(self._place_again(cursor), name=f"pause {cursor.partition}")
+
+    async def _place_again(self, cursor: Cursor) -> None:
+        await asyncio.sleep(cursor.pause_s)
+        self._unplaced.append(cursor)
+        self._woken.set()
+
+    def _review(self) -> None:
+        """Checks that the topic still exists, and that the local replicas can still serve."""
+        router = self._router
+        if router.catalog.topic(self._topic.number) is None:
+            gone = RequestRefused("TOPIC_NOT_FOUND", f"topic {self._topic.name} was deleted")
+            if router.catalog.topic_by_name(self._topic.name) is not None:
+                gone = RequestRefused(
+                    "TOPIC_REPLACED", f"topic {self._topic.name} was deleted and created again"
+                )
+            for cursor in self._cursors.values():
+                if not cursor.has_ended:
+                    self._end(cursor, gone)
+            return
+        for source in list(self._local.values()):
+            if self._serving_replica(source.cursor) is not source.local:
+                self._close(source)
+                self._unplaced.append(source.cursor)
+
+    def _close(self, source: LocalSource) -> None:
+        del self._local[source.cursor.partition]
+        self._ready.pop(source, None)
+        source.close()
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def _turn(self) -> deque[wire.ReadResponse] | None:
+        """Returns the next responses, notices first, or None if nothing can be sent now."""
+        if self._announcement is not None:
+            announcement, self._announcement = self._announcement, None
+            return deque([announcement])
+        if self._notices:
+            notices, self._notices = self._notices, {}
+            return deque(notices.values())
+        source = self._next_source()
+        if source is None:
+            return None
+        del self._ready[source]
+        self._turn_bytes = 0
+        responses = deque(self._take_from(source))
+        self._share.hold(self._turn_bytes)
+        return responses
+
+    def _next_source(self) -> Source | None:
+        """Returns the source that has waited longest, if the budget has room. A relay needs none,
+        because its responses are already counted."""
+        if not self._ready:
+            self._share.leave()
+            return None
+        first = next(iter(self._ready))
+        if isinstance(first, RelaySource) or self._share.has_room():
+            return first
+        return next((source for source in self._ready if isinstance(source, RelaySource)), None)
+
+    def _take_from(self, source: Source) -> list[wire.ReadResponse]:
+        try:
+            responses = self._take_for_relay(source) if self._is_forwarded else source.take()
+        except (CorruptEntry, CorruptRow) as error:
+            assert isinstance(source, LocalSource), f"{source} reads no storage"
+            self._close(source)
+            self._tasks.start(self._repair(source, error), name=f"repair {source.cursor.partition}")
+            return []
+        if source.has_more:
+            self._ready[source] = None  # It moves behind the others.
+        return [sent for response in responses for sent in self._send(response)]
+
+    def _take_for_relay(self, source: Source) -> list[wire.ReadResponse]:
+        """Reports a gap at the end by a delivery without a batch, which only nodes understand.
+        Their readers may be waiting for the partition to pass the boundary of a growth."""
+        assert isinstance(source, LocalSource), "a forwarded Read is not forwarded again"
+        cursor, before = source.cursor, source.cursor.next_offset
+        responses = source.take()
+        at = cursor.next_offset
+        if at == before or (responses and responses[-1].delivery.next_offset in (0, at)):
+            return responses
+        if self._router.catalog.counters.machine_version < features.GROWTH:
+            return responses
+        gap = wire.Delivery(partition=cursor.partition, base_offset=at, next_offset=at)
+        return [*responses, wire.ReadResponse(delivery=gap)]
+
+    def _send(self, response: wire.ReadResponse) -> list[wire.ReadResponse]:
+        """Returns as much of the response as the Read's limits allow, and counts it."""
+        if self._is_full:
+            return []
+        event = response.WhichOneof("event")
+        if event == "delivery":
+            return self._send_delivery(response)
+        assert event is not None, "a source gave nothing"
+        notice = getattr(response, event)
+        cursor = self._cursors[notice.partition]
+        if cursor.has_ended:
+            return []
+        if event == "end_of_partition":
+            self._mark_ended(cursor)
+        elif event == "record_skipped":
+            cursor.next_offset = max(cursor.next_offset, notice.next_offset)
+        return [response]
+
+    def _send_delivery(self, response: wire.ReadResponse) -> list[wire.ReadResponse]:
+        delivery = response.delivery
+        cursor = self._cursors[delivery.partition]
+        if cursor.has_ended:
+            return []
+        if delivery.base_offset == delivery.next_offset:  # see _take_for_relay
+            cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
+            return [response] if self._is_forwarded else []
+        base_offset, size = delivery.base_offset, len(delivery.batch)
+        if self._records_left is not None:
+            offsets = delivered_offsets(delivery)
+            if (count := len(offsets)) > self._records_left:
+                end = offsets[self._records_left]
+                cut = cut_delivery(delivery, first=base_offset, end=end, limits=self._limits)
+                return [sent for piece in cut for sent in self._send(piece)]
+            self._records_left -= count
+            self._is_full = self._records_left == 0
+        if self._bytes_left is not None:
+            if size > self._bytes_left and self._has_sent:
+                self._is_full = True
+                return []
+            self._bytes_left -= size
+            self._is_full |= self._bytes_left <= 0
+        self._has_sent = True
+        self._turn_bytes += size
+        cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
+        return [response]
+
+    # --- errors ----------------------------------------------------------------------------------
+
+    def _end(self, cursor: Cursor, refused: RequestRefused) -> None:
+        """Ends a partition with an error."""
+        if cursor.has_ended:
+            return
+        end = wire.EndOfPartition(
+            partition=cursor.partition, next_offset=cursor.next_offset, error=refused.error
+        )
+        self._notices[cursor.partition] = wire.ReadResponse(end_of_partition=end)
+        self._mark_ended(cursor)
+        self._woken.set()
+
+    def _mark_ended(self, cursor: Cursor) -> None:
+        cursor.has_ended = True
+        if (source := self._local.get(cursor.partition)) is not None:
+            self._close(source)
+
+    async def _repair(self, source: LocalSource, error: StorageError) -> None:
+        cursor, group = source.cursor, source.local.group
+        if await self._router.repair(source.local, error) or group.failure is not None:
+            self._unplaced.append(cursor)
+            self._woken.set()
+        else:
+            self._end(cursor, refused_of(error))
+
+    def _note_failure(self, cursor: Cursor) -> None:
+        """Counts a failure to reach any replica. The client is notified only if it persists."""
+        now = asyncio.get_running_loop().time()
+        cursor.failures += 1
+        if cursor.failing_since is None:
+            cursor.failing_since = now
+        elif now - cursor.failing_since >= HOLD_S and not cursor.is_error_reported:
+            cursor.is_error_reported = True
+            text = "no replica of the partition can be read"
+            self._send_status(cursor, RequestRefused("NO_LEADER", text))
+
+    def _note_success(self, cursor: Cursor) -> None:
+        cursor.failures, cursor.failing_since = 0, None
+        if cursor.is_error_reported:
+            cursor.is_error_reported = False
+            self._send_status(cursor, None)
+
+    def _send_status(self, cursor: Cursor, refused: RequestRefused | None) -> None:
+        """Sends the status of a partition. None means that it has recovered."""
+        if cursor.has_ended:
+            return
+        status = wire.PartitionStatus(
+            partition=cursor.partition, error=None if refused is None else refused.error
+        )
+        self._notices[cursor.partition] = wire.ReadResponse(status=status)
+        self._woken.set()
+
+    # --- wake-ups --------------------------------------------------------------------------------
+
+    def _mark_ready(self, source: Source) -> None:
+        if source not in self._ready:
+            self._ready[source] = None
+            self._woken.set()
+
+    async def _wait(self, latest: float) -> None:
+        """Returns when there is work, or at the loop time `latest`."""
+        self._woken.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(latest):
+                await self._woken.wait()
+
+    async def _follow_draining(self) -> None:
+        await self._node.draining.wait()
+        self._woken.set()
+
+    def _failed(self, _name: str, error: BaseException) -> None:
+        self._failure = error
+        self._woken.set()

@@ -1,0 +1,153 @@
+"""Collects new entries of one stream for a single command, and reads the command's result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from node.base.records.batches import batch_of
+from node.base.records.ingest import BatchLimits
+from node.partition.redis_streams.ids import (
+    Addition,
+    IdMode,
+    RefPolicy,
+    pack_id,
+    unpack_ids,
+    unpack_runs,
+)
+from node.v1 import entries_pb2 as pb
+
+BATCH_ENTRIES_MAX = 2_000
+DELETED_AT_ONCE_MAX, _DELETION_VISITS_MAX = 1_000, 5_000
+_BATCH_BYTES_MAX = 1 << 20
+_BATCH_TRIMS_MAX = 100  # Each may cost a search of the index.
+_BATCH_GROUP_TRIMS_MAX = 4  # With ACKED or DELREF, each also visits every group.
+_AUTOMATIC = bytes([IdMode.AUTOMATIC])
+
+# An id, or why the entry has none. An Addition is an int too, so test for it first.
+Added = int | Addition
+
+
+class TrimRule(NamedTuple):
+    """`threshold` is a length, or with `is_by_id` the lowest id that stays. See EntryTrim."""
+
+    threshold: int
+    is_by_id: bool = False
+    is_approximate: bool = False
+    limit: int = 0
+    policy: RefPolicy = RefPolicy.KEEP
+
+    def message(self) -> pb.EntryTrim:
+        trim = pb.EntryTrim(
+            is_approximate=self.is_approximate, limit=self.limit, policy=self.policy
+        )
+        if self.is_by_id:
+            trim.id_min = pack_id(self.threshold)
+        else:
+            trim.length_max = self.threshold
+        return trim
+
+
+class NewEntry(NamedTuple):
+    """Holds a serialized Record. `operand` belongs to the mode, as EntryAdditions describes."""
+
+    record: bytes
+    mode: IdMode = IdMode.AUTOMATIC
+    operand: bytes = b""
+    trim: TrimRule | None = None
+
+
+class EntryBatch:
+    def __init__(self, limits: BatchLimits) -> None:
+        self.size = 0
+        self._bytes_max = min(limits.batch_bytes_max, _BATCH_BYTES_MAX)
+        self._records: list[bytes] = []
+        self._modes = bytearray()
+        self._operands = bytearray()
+        self._trims: list[tuple[TrimRule, int, int]] = []  # with their first and end place
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def add(self, entry: NewEntry) -> bool:
+        """Returns False if the batch is full. An empty one takes any entry."""
+        record, mode, operand, trim = entry
+        place, size = len(self._records), self.size + len(record)
+        if place and (size > self._bytes_max or place == BATCH_ENTRIES_MAX):
+            return False
+        if trim is not None and not self._add_trim(trim, mode, place):
+            return False
+        self.size = size
+        self._records.append(record)
+        self._modes.append(mode)
+        self._operands += operand
+        return True
+
+    def add_plain(self, records: Sequence[bytes], size: int) -> bool:
+        """Adds all or none of these entries, which have automatic ids and no trim."""
+        count = len(self._records)
+        if count and (
+            self.size + size > self._bytes_max or count + len(records) > BATCH_ENTRIES_MAX
+        ):
+            return False
+        self.size += size
+        self._records += records
+        self._modes += _AUTOMATIC * len(records)
+        return True
+
+    def _add_trim(self, trim: TrimRule, mode: IdMode, place: int) -> bool:
+        if (
+            self._trims
+            and _replaces(trim, mode, self._trims[-1][0])
+            and self._trims[-1][2] == place
+        ):
+            self._trims[-1] = trim, self._trims[-1][1], place + 1
+        elif len(self._trims) < (_BATCH_GROUP_TRIMS_MAX if trim.policy else _BATCH_TRIMS_MAX):
+            self._trims.append((trim, place, place + 1))
+        else:
+            return False
+        return True
+
+    def request(self) -> pb.ChangeEntriesRequest:
+        request = pb.ChangeEntriesRequest(batch=batch_of(self._records))
+        add = request.change.add
+        add.SetInParent()
+        if self._operands:
+            add.modes, add.operands = bytes(self._modes), bytes(self._operands)
+        for rule, first_place, end_place in self._trims:
+            trim = rule.message()
+            trim.first_place, trim.end_place = first_place, end_place
+            add.trims.append(trim)
+        return request
+
+
+def _replaces(trim: TrimRule, mode: IdMode, earlier: TrimRule) -> bool:
+    """Returns whether a trim removes all that the one before it would."""
+    if 0 < trim.limit < 2 * BATCH_ENTRIES_MAX:
+        return False  # Each trim may remove that many.
+    if trim == earlier:
+        return True
+    is_higher = trim.is_by_id and trim.threshold > earlier.threshold
+    return is_higher and mode is IdMode.AUTOMATIC and trim[1:] == earlier[1:]
+
+
+async def pause_if_large(size: int) -> None:
+    """Ends the turn between the stages of a large entry, each of which copies it several times."""
+    if size > 2 * _BATCH_BYTES_MAX:
+        await asyncio.sleep(0)
+
+
+def deleted_at_once(queues: int) -> int:
+    """Returns how many ids one log entry may delete, given that each concerns every queue."""
+    return min(DELETED_AT_ONCE_MAX, _DELETION_VISITS_MAX // max(1, queues)) or 1
+
+
+def added_of(result: pb.EntryResult) -> Sequence[Added]:
+    """Returns the outcome of each entry of a batch. A repeat has the id of its original."""
+    ids = unpack_runs(result.id_runs)
+    if not result.outcomes:
+        return ids
+    sources = {Addition.STORED: iter(ids), Addition.REPEATED: iter(unpack_ids(result.repeated_ids))}
+    outcomes = map(Addition, result.outcomes)
+    return [next(sources[outcome]) if outcome in sources else outcome for outcome in outcomes]

@@ -1,0 +1,176 @@
+"""Translates between entry ids and offsets, on a replica at machine version 13 or later.
+
+Ids rise with offsets, so the record index is searched like a sorted array. Removed records are
+never compared, because XSETID may have given lower ids to later ones. Functions raise CorruptRow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from cluster.interfaces import EngineReader
+from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.redis_streams.aborts import entries_added
+from node.partition.redis_streams.ids import PackedRuns, id_text, unpack_runs
+from node.store.replica.store import PartitionStore, row_columns
+from node.store.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
+
+_SEARCHES_PER_TURN, _IDS_PER_TURN = 16, 1_000
+_GALLOP = 32  # Most searches are for recent entries, so they step back from the end by this factor.
+
+
+class StreamFacts(NamedTuple):
+    """Describes the visible entries. `first_id` is 0 if there are none."""
+
+    length: int
+    entries_added: int
+    first_id: int
+    last_id: int
+    max_deleted_id: int
+
+
+def row_ids(
+    store: PartitionStore, row: RecordRow, reader: EngineReader | None = None
+) -> Sequence[int]:
+    """Returns an id for each offset of the row, even if its record is removed."""
+    return unpack_runs(packed) if (packed := _runs(row)) else _implied_ids(store, row, reader)
+
+
+def _searched_ids(store: PartitionStore, row: RecordRow) -> PackedRuns | range:
+    return PackedRuns(packed) if (packed := _runs(row)) else _implied_ids(store, row, None)
+
+
+def _runs(row: RecordRow) -> bytes:
+    return Columns.FromString(columns).entry_ids if (columns := row_columns(row)) else b""
+
+
+def _implied_ids(store: PartitionStore, row: RecordRow, reader: EngineReader | None) -> range:
+    time_ms = store.index.stored_time_ms(row, reader)
+    first = store.machine.entries.implied_id(row.base_offset, time_ms)
+    return range(first, first + row.record_count)
+
+
+def shown_id(store: PartitionStore, row: RecordRow, offset: int) -> str:
+    """Returns the id of one of the row's records as text, which is empty below version 13."""
+    if not store.machine.entries.is_active:
+        return ""
+    return id_text(row_ids(store, row)[offset - row.base_offset])
+
+
+def live_offsets(machine: PartitionMachine, row: RecordRow, first: int, end: int) -> Sequence[int]:
+    """Returns the offsets of the row's records with first <= offset < end."""
+    first, end = max(first, row.base_offset, machine.first_offset), min(end, row.next_offset)
+    if first >= end or not machine.compacted:
+        return range(first, end)
+    bits = machine.stored_bits(first, end - first)
+    return range(first, end) if bits == run_bits(0, end - first) else offsets_of(first, bits)
+
+
+def live_ids(store: PartitionStore, first: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yields the offset and the id of each record with first <= offset < end."""
+    first, end = store.machine.live_offset(first), min(end, store.machine.next_offset)
+    for row in store.live_rows(first) if first < end else ():
+        ids, base_offset = row_ids(store, row), row.base_offset
+        for offset in live_offsets(store.machine, row, first, end):
+            yield offset, ids[offset - base_offset]
+        if row.next_offset >= end:
+            return
+
+
+def id_at(store: PartitionStore, offset: int) -> int | None:
+    row = store.find(offset)
+    return None if row is None else _searched_ids(store, row)[offset - row.base_offset]
+
+
+def last_live_offset(machine: PartitionMachine, end: int) -> int | None:
+    """Returns the offset of the last record below `end`."""
+    offset = end - 1
+    while (offset := machine.compacted.skip_back(offset)) >= machine.first_offset:
+        if not (holes := machine.holes.within(offset, offset + 1) if machine.holes else ()):
+            return offset
+        offset = holes[0].first_offset - 1
+    return None
+
+
+def offset_after(store: PartitionStore, entry_id: int) -> int:
+    """Returns the offset of the first record with a higher id, or else the next offset."""
+    machine = store.machine
+    found = high = machine.next_offset
+    if entry_id >= machine.entries.last_id:
+        return found
+    low, step = machine.live_offset(0), 1
+    middle = low if entry_id <= 0 else high - 1
+    # Records below `low` have no higher id, and `found` is the first record from `high` on.
+    while low < high:
+        live = machine.live_offset(middle)
+        row = store.index.find(live) if live < high else None
+        if row is None or (first := machine.live_offset(max(low, row.base_offset))) >= high:
+            high = middle
+        else:  # Within a row, the ids of removed records rise too.
+            place = bisect_right(_searched_ids(store, row), entry_id)
+            higher = machine.live_offset(max(first, row.base_offset + place))
+            if higher >= min(high, row.next_offset):
+                low = row.next_offset
+            elif higher > first:
+                return higher
+            else:
+                found, high = first, min(middle, first)
+            step *= _GALLOP
+        middle = max((low + high) // 2, high - step)
+    return found
+
+
+async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]:
+    """Returns the offset of each id, or -1. Ids in one batch or in adjacent ones share a search."""
+    found: dict[int, int] = {}
+    known: PackedRuns | range = range(0)
+    base_offset = last_id = searches = 0
+    for entry_id in sorted(set(ids)):
+        if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
+            await asyncio.sleep(0)
+            searches = 0
+        offset = _offset_in(store, known, base_offset, entry_id) if entry_id <= last_id else -1
+        if offset < 0:
+            searches += 1
+            following = base_offset + len(known)
+            if not known or id_at(store, following) != entry_id:
+                following = offset_after(store, entry_id - 1)
+            if (row := store.find(following)) is not None:
+                known, base_offset = _searched_ids(store, row), row.base_offset
+                last_id = known[len(known) - 1]
+                offset = _offset_in(store, known, base_offset, entry_id)
+        found[entry_id] = offset
+    return [found[entry_id] for entry_id in ids]
+
+
+def _offset_in(store: PartitionStore, ids: PackedRuns | range, base: int, entry_id: int) -> int:
+    place = bisect_left(ids, entry_id)
+    is_there = place < len(ids) and ids[place] == entry_id
+    return (
+        base + place if is_there and store.machine.live_offset(base + place) == base + place else -1
+    )
+
+
+def visible_last_id(store: PartitionStore) -> int:
+    """Returns an id that separates the visible entries from all that will become visible."""
+    machine = store.machine
+    if machine.stable_offset < machine.next_offset:
+        return min((id_at(store, machine.stable_offset) or 1) - 1, machine.entries.decided_id)
+    return machine.entries.last_id
+
+
+def facts(store: PartitionStore) -> StreamFacts:
+    machine, table = store.machine, store.machine.entries
+    length = machine.count_records()
+    return StreamFacts(
+        length,
+        entries_added(machine),
+        (id_at(store, machine.live_offset(0)) or 0) if length else 0,
+        visible_last_id(store),
+        table.max_deleted_id,
+    )

@@ -1,0 +1,262 @@
+"""Serves requests about entries on the leader of their partition."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from cluster import features
+from cluster.api import Throttled
+from cluster.interfaces import Engine
+from node.base.counters import NodeCounters
+from node.base.records.ingest import Ingested, ingest_steps
+from node.base.records.steps import reporting
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import of_reply
+from node.log.produce.service import ProduceService
+from node.log.read.held_back import (
+    TRANSACTION_WAIT_S,
+    await_transactions,
+    held_back_records,
+    next_change,
+    removal_blocked,
+)
+from node.log.redis_streams import index
+from node.log.redis_streams.batch import pause_if_large
+from node.log.redis_streams.pages import page_between
+from node.log.redis_streams.subscribers import add_needed_offset
+from node.partition.commands import (
+    Append,
+    ChangeEntries,
+    CommandRefused,
+    EntriesChanged,
+    ProducerSequence,
+    SequenceRules,
+    TransactionRef,
+)
+from node.partition.redis_streams.changes import UNDECIDED
+from node.partition.redis_streams.ids import (
+    BLOCK_OFFSETS,
+    ID_MAX,
+    Addition,
+    RefPolicy,
+    pack_id,
+    unpack_id,
+    unpack_ids,
+)
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.store.replica.store import PartitionStore
+from node.store.storage.disk_watch import DiskRoom
+from node.v1 import entries_pb2 as pb
+
+_RETRY_S = 0.25
+
+
+class _Undecided(Exception):
+    """The machine has refused a batch, because another transaction has yet to end."""
+
+
+class EntryLeader:
+    """Its methods are partition operations, and may be repeated."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        produce: ProduceService,
+        engine: Engine,
+        disk: DiskRoom,
+        counters: NodeCounters,
+    ) -> None:
+        self._router = router
+        self._produce = produce
+        self._engine = engine
+        self._disk = disk
+        self._counters = counters
+
+    async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        change, store, term = request.change, local.store, local.store.leader_term
+        latest = store.machine.entries.writers.get(change.writer)
+        if latest is not None and latest.number == change.number:
+            return pb.EntryResult.FromString(latest.result)  # A full disk must not hide it.
+        if change.HasField("add"):
+            return await self._add_when_decided(local, request)
+        end = store.machine.entries.added_end
+        if not change.HasField("delete"):  # A deletion is retried while its entries are hidden.
+            await _await_transactions(store)
+        await _find_offsets(store, change)
+        if change.HasField("trim") and store.machine.stable_offset < end:
+            _check_trim_reach(store, change.trim)
+        if RefPolicy.ACKED in (change.trim.policy, change.delete.policy):
+            add_needed_offset(self._router, local, change)
+        command = ChangeEntries(store.stamp(), change.SerializeToString())
+        return pb.EntryResult.FromString((await _propose(local, command, term)).result)
+
+    async def read(self, local: LocalReplica, request: pb.ReadEntriesRequest) -> pb.EntryPage:
+        await self._begin_read(local)
+        store, deadline = local.store, Deadline(request.wait_ms / 1000)
+        bounds = unpack_id(request.first_id), unpack_id(request.last_id), request.count_max
+        while True:
+            page = page_between(store, *bounds, is_reverse=request.is_reverse)
+            if page.records or not await next_change(store, deadline):
+                return page
+
+    async def describe(
+        self, local: LocalReplica, request: pb.DescribeEntriesRequest
+    ) -> pb.EntriesDescription:
+        await self._begin_read(local)
+        store, machine = local.store, local.store.machine
+        facts, window = index.facts(store), machine.idempotence
+        description = pb.EntriesDescription(
+            length=facts.length,
+            entries_added=facts.entries_added,
+            first_id=pack_id(facts.first_id),
+            last_id=pack_id(facts.last_id),
+            max_deleted_id=pack_id(facts.max_deleted_id),
+        )
+        if not request.count_max:
+            return description
+        if (last := index.last_live_offset(machine, machine.stable_offset)) is not None:
+            blocks = last // BLOCK_OFFSETS - machine.live_offset(0) // BLOCK_OFFSETS + 1
+            description.blocks = min(blocks, facts.length)
+        description.idempotence.duration_s = window.duration_s
+        description.idempotence.size_max = window.size_max
+        tracked = window.tracked(store.stamp().log_time_ms)
+        description.tracked_producers, description.tracked_messages = tracked
+        description.added_messages, description.repeated_messages = window.added, window.repeated
+        description.first_entries.CopyFrom(page_between(store, 0, ID_MAX, request.count_max))
+        description.last_entry.CopyFrom(page_between(store, 0, ID_MAX, 1, is_reverse=True))
+        description.groups = len(machine.queues)
+        return description
+
+    async def _begin_read(self, local: LocalReplica) -> None:
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        await local.group.read_index()
+        await _await_transactions(local.store)
+
+    async def _add_when_decided(
+        self, local: LocalReplica, request: pb.ChangeEntriesRequest
+    ) -> pb.EntryResult:
+        """Waits briefly for the open transactions on which the outcome of an entry depends."""
+        deadline, store = Deadline(TRANSACTION_WAIT_S), local.store
+        while True:
+            with suppress(_Undecided):
+                return await self._add(local, request)
+            if deadline.left_s():
+                await _await_any_end(store, deadline)
+            elif request.transaction:
+                raise _wait_or_abort(store, codec.decode_transaction(request.transaction))
+            else:  # The batch has the entries of other clients too.
+                request.change.add.reports_undecided = True
+
+    async def _add(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
+        loop, store = asyncio.get_running_loop(), local.store
+        begun_at = loop.time()
+        if (topic := self._router.catalog.topic(local.topic)) is None:
+            raise topic_deleted()
+        self._router.refuse_if_full(local, disk_full=self._disk.full)
+        if self._engine.pressure >= 1.0:
+            raise LeaderNotReady("the disk is behind")
+        await pause_if_large(size := len(batch := request.batch))
+        ingested: asyncio.Future[Ingested] = loop.create_future()
+        steps = ingest_steps(batch, settings_of(topic).limits, has_producer=False)
+        self._produce.pace(reporting(steps, ingested))
+        append, _ = await ingested
+        await pause_if_large(size)
+        for trim in request.change.add.trims:
+            _find_trim_offset(store, trim)
+        if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
+            add_needed_offset(self._router, local, request.change)
+        append.stamp, append.entries = store.stamp(), request.change.SerializeToString()
+        if request.transaction:
+            append.transaction = ref = codec.decode_transaction(request.transaction)
+            rules, append.commits = SequenceRules.BATCH_NUMBERS, request.commits
+            append.producer = ProducerSequence(ref.producer_id, 1, request.batch_number, rules)
+        if not self._produce.gate(local, append):
+            raise LeaderNotReady("the length of the queue is not known yet")
+        reply = await _propose(local, append, store.leader_term)
+        result, counters = pb.EntryResult.FromString(reply.result), self._counters
+        if not reply.is_repeat:
+            count = append.record_count
+            stored = result.outcomes.count(Addition.STORED) if result.outcomes else count
+            counters.produce_requests += 1
+            counters.produce_seconds.observe(loop.time() - begun_at)
+            counters.produce_records += stored
+            counters.produce_bytes += size * stored // count
+        return result
+
+
+async def _propose(
+    local: LocalReplica, command: Append | ChangeEntries, term: int
+) -> EntriesChanged:
+    """The offsets in a command were looked up in `term`, and hold for no other."""
+    try:
+        reply = await local.group.propose(codec.encode(command), command, expected_term=term)
+    except Throttled as error:
+        raise LeaderNotReady(str(error)) from error
+    if isinstance(reply, CommandRefused):
+        raise _Undecided if reply == UNDECIDED else of_reply(reply)
+    assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of entries"
+    return reply
+
+
+async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
+    """Adds what the machine cannot look up. An id keeps its offset, so the result stays true."""
+    match change.WhichOneof("kind"):
+        case "trim":
+            _find_trim_offset(store, change.trim)
+        case "delete":
+            ids, machine = unpack_ids(change.delete.ids), store.machine
+            is_hiding = machine.stable_offset < machine.entries.added_end
+            if is_hiding and max(ids, default=0) > index.visible_last_id(store):
+                raise LeaderNotReady("an open transaction hides the entries to delete")
+            change.delete.offsets.extend(await index.offsets_of_ids(store, ids))
+        case "remember":
+            ids = [unpack_id(change.remember.id)]
+            (change.remember.offset,) = await index.offsets_of_ids(store, ids)
+        case "set_id":
+            change.set_id.next_offset = end = store.machine.next_offset
+            if (offset := index.last_live_offset(store.machine, end)) is not None:
+                change.set_id.top_id = pack_id(index.id_at(store, offset) or 0)
+
+
+def _check_trim_reach(store: PartitionStore, trim: pb.EntryTrim) -> None:
+    """Refuses an exact trim that would have to remove entries behind an open transaction."""
+    machine = store.machine
+    if trim.HasField("length_max"):
+        is_short = held_back_records(machine) > trim.length_max
+    else:
+        is_short = trim.offset > machine.stable_offset
+    if is_short and not trim.is_approximate:
+        raise removal_blocked(machine)
+
+
+def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:
+    if trim.HasField("id_min"):
+        trim.offset = index.offset_after(store, unpack_id(trim.id_min) - 1)
+
+
+async def _await_transactions(store: PartitionStore) -> None:
+    """An open transaction hides the acknowledged entries behind it, but rarely for long."""
+    end = store.machine.entries.added_end
+    await await_transactions(store, lambda: store.machine.stable_offset < end)
+
+
+async def _await_any_end(store: PartitionStore, deadline: Deadline) -> None:
+    """The awaited transaction may have ended already, so this wait is short."""
+    transactions = store.machine.transactions
+    deadline, before = Deadline(min(_RETRY_S, deadline.left_s())), transactions.last_ended()
+    while transactions.writing and transactions.last_ended() == before:
+        if not await next_change(store, deadline):
+            return
+
+
+def _wait_or_abort(store: PartitionStore, ref: TransactionRef) -> Exception:
+    """Only the oldest transaction goes on waiting, so that two never wait for each other."""
+    others = (one.ref for one in store.machine.transactions.writing.values())
+    if any((one.started_ms, one.producer_id) < (ref.started_ms, ref.producer_id) for one in others):
+        return of_reply(UNDECIDED)
+    return LeaderNotReady(UNDECIDED.message)

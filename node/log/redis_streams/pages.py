@@ -1,0 +1,127 @@
+"""Reads entries into the pages that travel between nodes. Records stay serialized until they reach
+the node of their client. Functions raise CorruptEntry and CorruptRow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+
+from node.base.records.batches import records_of
+from node.base.records.compression import COMPRESSED
+from node.base.records.ingest import BYTES_LIMIT
+from node.log.redis_streams.index import last_live_offset, live_offsets, offset_after, row_ids
+from node.partition.commands import ADDRESSED
+from node.partition.machine import PartitionMachine
+from node.partition.redis_streams.ids import ID_MAX, pack_runs, unpack_runs
+from node.store.replica.store import PartitionStore, row_features
+from node.store.storage.record_index import RecordRow
+from node.v1.entries_pb2 import EntryPage
+from node.v1.wire_pb2 import OpaqueRecordBatch
+
+# These bound the time for which one page occupies the event loop.
+_PAGE_BYTES, _PAGE_ENTRIES, _PAGE_ROWS, _OPENED_BYTES = 1 << 20, 2_000, 250, 8 << 20
+_RECORD_COST_BYTES = 30  # Parsing a record costs as much as reading this many bytes.
+
+
+def page_ids(page: EntryPage) -> Sequence[int]:
+    return unpack_runs(page.id_runs)
+
+
+def page_at(store: PartitionStore, offsets: Iterable[int]) -> tuple[EntryPage, int]:
+    """Returns the entries at the first of these offsets, in this order and without the removed
+    ones, and the number of offsets that the page covers."""
+    machine, ids, records = store.machine, list[int](), list[bytes]()
+    base_offset = next_offset = removed = done = finds = opened_bytes = size = 0
+    stored: Sequence[bytes] = ()
+    stored_ids: Sequence[int] = ()
+    opened: dict[int, tuple[Sequence[bytes], Sequence[int], int]] = {}  # by base offset
+    for offset in offsets:
+        is_open = base_offset <= offset < next_offset
+        is_spent = finds >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
+        if size >= _PAGE_BYTES or (is_spent and not is_open):
+            break
+        done += 1
+        if offset < machine.first_offset:
+            continue
+        if not is_open:
+            if (row := store.find(offset)) is None:
+                continue
+            base_offset, next_offset, finds = row.base_offset, row.next_offset, finds + 1
+            if base_offset not in opened:
+                stored, cost = _open(store, row)
+                removed = machine.compacted.bits(base_offset, row.record_count)
+                opened[base_offset] = stored, row_ids(store, row), removed
+                opened_bytes += cost
+            stored, stored_ids, removed = opened[base_offset]
+        if not (removed and removed >> offset - base_offset & 1):
+            ids.append(stored_ids[offset - base_offset])
+            records.append(record := stored[offset - base_offset])
+            size += len(record)
+    return EntryPage(records=records, id_runs=pack_runs(ids)), done
+
+
+def page_between(
+    store: PartitionStore, first_id: int, last_id: int, count_max: int, *, is_reverse: bool = False
+) -> EntryPage:
+    """Returns the first or the last of the visible entries with first_id <= id <= last_id."""
+    machine, page = store.machine, EntryPage()
+    first = offset_after(store, first_id - 1) if first_id else machine.live_offset(0)
+    end = machine.stable_offset
+    if first < end and last_id < ID_MAX:
+        end = min(end, offset_after(store, last_id))
+    if first >= end:
+        return page
+    rows = _rows_backwards(store, first, end) if is_reverse else store.live_rows(first)
+    wanted, room, opened_bytes = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES), _PAGE_BYTES, 0
+    id_runs = []
+    for number, row in enumerate(rows, 1):
+        if row.base_offset >= end:
+            break
+        if not (offsets := _shared_offsets(machine, row, first, end)):
+            continue
+        base = row.base_offset
+        offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
+        (stored, cost), ids = _open(store, row), row_ids(store, row)
+        records = [stored[offset - base] for offset in offsets]
+        if (size := sum(map(len, records))) > room:
+            del records[1 + sum(total < room for total in accumulate(map(len, records))) :]
+        page.records.extend(records)
+        id_runs.append(pack_runs([ids[offset - base] for offset in offsets[: len(records)]]))
+        wanted, room, opened_bytes = (wanted - len(records), room - size, opened_bytes + cost)
+        if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
+            page.is_full = True
+            break
+        if not is_reverse and machine.live_offset(row.next_offset) >= end:
+            break
+    page.id_runs = b"".join(id_runs)
+    return page
+
+
+def _shared_offsets(
+    machine: PartitionMachine, row: RecordRow, first: int, end: int
+) -> Sequence[int]:
+    """Like any reader, a range omits redriven dead letters, and their copies for one queue."""
+    if row_features(row) & ADDRESSED:
+        return ()
+    offsets, base = live_offsets(machine, row, first, end), row.base_offset
+    present = machine.redrives.present(base, row.record_count)
+    if present.bit_count() == row.record_count:
+        return offsets
+    return [offset for offset in offsets if present >> offset - base & 1]
+
+
+def _rows_backwards(store: PartitionStore, first: int, end: int) -> Iterator[RecordRow]:
+    while (offset := last_live_offset(store.machine, end)) is not None and offset >= first:
+        if (row := store.find(offset)) is None:
+            return
+        yield row
+        end = row.base_offset
+
+
+def _open(store: PartitionStore, row: RecordRow) -> tuple[Sequence[bytes], int]:
+    """Returns a row's records, and the cost of opening it as a number of bytes."""
+    batch = store.batch(row)
+    cost = len(batch) + _RECORD_COST_BYTES * row.record_count
+    if row_features(row) & COMPRESSED:
+        cost += OpaqueRecordBatch.FromString(batch).uncompressed_bytes
+    return records_of(batch, uncompressed_bytes_max=BYTES_LIMIT), cost

@@ -1,0 +1,238 @@
+"""Sends the requests of this node's clients about entries to the leaders of their streams.
+
+A stream has one batch of additions under way, and collects the next ones meanwhile. That keeps
+their order through any retry, lets all connections share log entries, and means that the partition
+has to remember only one result for each writer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from cluster import features
+from cluster.api import RandomSource
+from cluster.tasks import TaskGroup
+from node.base.records.ingest import BatchLimits
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
+from node.log.produce.batch import Budget
+from node.log.produce.service import draining
+from node.log.redis_streams.batch import Added, EntryBatch, NewEntry, added_of, pause_if_large
+from node.log.redis_streams.leader import EntryLeader
+from node.store.metadata.partition_router import PartitionRouter
+from node.v1 import entries_pb2 as pb
+
+T = TypeVar("T")
+Outcomes = Sequence[Added | RequestRefused]
+Reporter = Callable[[Outcomes], T]
+
+WAITING_BYTES_MAX = 32 << 20
+_ENTRY_BYTES = 300  # This is the memory of a waiting entry without its record.
+_GATHER_S_MAX = 0.005
+_QUIET_TURNS = 3  # A reply takes two turns of the event loop to leave.
+_OTHER_WRITERS = 16  # So many changes other than batches of the lane run at once for a stream.
+
+
+@dataclass(slots=True)
+class _WaitingBatch:
+    batch: EntryBatch
+    deadline: Deadline
+    # Each has the end of its entries in the batch.
+    callers: list[tuple[asyncio.Future[Any], Reporter[Any], int]] = field(default_factory=list)
+
+    def expect(self, report: Reporter[T]) -> asyncio.Future[T]:
+        """Returns the future for the entries that were added since the last call."""
+        future = asyncio.get_running_loop().create_future()
+        self.callers.append((future, report, len(self.batch)))
+        return future
+
+    def answer(self, outcomes: Outcomes) -> None:
+        assert len(outcomes) == len(self.batch)
+        first = 0
+        for future, report, end in self.callers:
+            if not future.done():
+                future.set_result(report(outcomes[first:end]))
+            first = end
+
+
+async def _gather(lane: deque[_WaitingBatch]) -> None:
+    """Lets the first batch grow while entries keep arriving. Clients that were just answered
+    would otherwise miss it, and form a second group that needs Raft rounds of its own."""
+    batch, now = lane[0].batch, asyncio.get_running_loop().time
+    until, quiet_turns = now() + _GATHER_S_MAX, 0
+    while len(lane) == 1 and quiet_turns < _QUIET_TURNS and now() < until:
+        count = len(batch)
+        await asyncio.sleep(0)
+        quiet_turns = quiet_turns + 1 if len(batch) == count else 0
+
+
+class _Writers:
+    """Lends the numbers of a stream's writers, so that each has one change under way."""
+
+    def __init__(self) -> None:
+        self.free = asyncio.LifoQueue[int]()
+        self.users = 0
+        for number in range(_OTHER_WRITERS, 0, -1):
+            self.free.put_nowait(number)
+
+
+class EntryService:
+    """Works on any node. Its methods raise RequestRefused."""
+
+    def __init__(
+        self, router: PartitionRouter, leader: EntryLeader, random: RandomSource, tasks: TaskGroup
+    ) -> None:
+        self._router = router
+        self._random = random
+        self._tasks = tasks
+        self._change = router.offer(
+            "entries.change", pb.ChangeEntriesRequest, pb.EntryResult, leader.change, changes=True
+        )
+        self._read = router.offer("entries.read", pb.ReadEntriesRequest, pb.EntryPage, leader.read)
+        self._describe = router.offer(
+            "entries.describe", pb.DescribeEntriesRequest, pb.EntriesDescription, leader.describe
+        )
+        self._first_writer = 0  # It is drawn on first use, and identifies this process.
+        self._numbers = itertools.count(1)
+        self._lanes: dict[int, deque[_WaitingBatch]] = {}  # These have not been sent yet.
+        self._writers: dict[int, _Writers] = {}
+        self._budget = Budget(bytes_max=WAITING_BYTES_MAX)
+        self._is_stopping = False
+
+    @property
+    def has_room(self) -> bool:
+        return self._budget.bytes < WAITING_BYTES_MAX and not self._is_stopping
+
+    async def wait_for_room(self, deadline: Deadline) -> None:
+        while not self.has_room:
+            if self._is_stopping:
+                raise draining()
+            try:
+                async with asyncio.timeout_at(deadline.at):
+                    await self._budget.given()
+            except TimeoutError:
+                text = "this node holds as many unanswered entries as it may"
+                raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS) from None
+
+    def add(
+        self, group_id: int, limits: BatchLimits, entry: NewEntry, report: Reporter[T]
+    ) -> asyncio.Future[T]:
+        """Queues a valid entry. The future gets what `report` makes of its outcome."""
+        lane = self._lanes.get(group_id)
+        if not (lane and lane[-1].batch.add(entry)):
+            lane = self._begin_batch(group_id, limits)
+            lane[-1].batch.add(entry)
+        self._budget.add(len(entry.record) + _ENTRY_BYTES)
+        return lane[-1].expect(report)
+
+    def add_plain(
+        self, group_id: int, limits: BatchLimits, records: Sequence[bytes], report: Reporter[T]
+    ) -> asyncio.Future[T]:
+        """Does the same for entries with automatic ids and no trim, which fit into one batch."""
+        lane, size = self._lanes.get(group_id), sum(map(len, records))
+        if not (lane and lane[-1].batch.add_plain(records, size)):
+            lane = self._begin_batch(group_id, limits)
+            lane[-1].batch.add_plain(records, size)
+        self._budget.add(size + len(records) * _ENTRY_BYTES)
+        return lane[-1].expect(report)
+
+    def _begin_batch(self, group_id: int, limits: BatchLimits) -> deque[_WaitingBatch]:
+        if (lane := self._lanes.get(group_id)) is None:
+            lane = self._lanes[group_id] = deque()
+            self._tasks.start(self._run(group_id, lane), name="entries")
+        lane.append(_WaitingBatch(EntryBatch(limits), Deadline(HOLD_S)))
+        self._budget.take(0)
+        return lane
+
+    async def change(
+        self, group_id: int, request: pb.ChangeEntriesRequest, deadline: Deadline
+    ) -> pb.EntryResult:
+        """Makes a change once, in no particular order with the queued entries."""
+        with self._writers_of(group_id) as writers:
+            try:
+                async with asyncio.timeout_at(deadline.at):
+                    writer = await writers.free.get()
+            except TimeoutError:
+                raise RequestRefused("NO_LEADER", "the stream had no leader in time") from None
+            try:
+                return await self._send(group_id, writer, request, deadline)
+            finally:
+                writers.free.put_nowait(writer)
+
+    async def read(
+        self, group_id: int, request: pb.ReadEntriesRequest, deadline: Deadline
+    ) -> pb.EntryPage:
+        await self.ensure_version()
+        return await self._router.ask(group_id, self._read, request, deadline)
+
+    async def describe(
+        self, group_id: int, request: pb.DescribeEntriesRequest, deadline: Deadline
+    ) -> pb.EntriesDescription:
+        await self.ensure_version()
+        return await self._router.ask(group_id, self._describe, request, deadline)
+
+    async def ensure_version(self) -> None:
+        await self._router.ensure_cluster_version(features.REDIS_STREAMS)
+
+    async def stop(self, *, within_s: float) -> None:
+        """Accepts no more entries, and lets the queued ones finish."""
+        self._is_stopping = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._budget.empty()
+
+    @contextmanager
+    def _writers_of(self, group_id: int) -> Iterator[_Writers]:
+        if (writers := self._writers.get(group_id)) is None:
+            writers = self._writers[group_id] = _Writers()
+        writers.users += 1
+        try:
+            yield writers
+        finally:
+            writers.users -= 1
+            if not writers.users:
+                del self._writers[group_id]
+
+    async def _send(
+        self, group_id: int, writer: int, request: pb.ChangeEntriesRequest, deadline: Deadline
+    ) -> pb.EntryResult:
+        await self.ensure_version()
+        self._first_writer = self._first_writer or self._random.randrange(1, 1 << 63)
+        request.change.writer = self._first_writer + writer
+        request.change.number = next(self._numbers)
+        return await self._router.ask(group_id, self._change, request, deadline)
+
+    async def _run(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
+        try:
+            while lane:
+                if len(lane[0].callers) > 1:
+                    await _gather(lane)
+                await self._store(group_id, lane.popleft())
+        finally:
+            del self._lanes[group_id]
+            for waiting in lane:
+                self._finish(waiting, draining())
+
+    async def _store(self, group_id: int, waiting: _WaitingBatch) -> None:
+        try:
+            request = waiting.batch.request()
+            await pause_if_large(waiting.batch.size)
+            result = await self._send(group_id, 0, request, waiting.deadline)
+        except asyncio.CancelledError:
+            self._finish(waiting, RequestRefused("OUTCOME_UNKNOWN", "the node is shutting down"))
+            raise
+        except Exception as error:  # It becomes the answer, and `refused_of` logs any bug.
+            self._finish(waiting, refused_of(error))
+        else:
+            self._finish(waiting, added_of(result))
+
+    def _finish(self, waiting: _WaitingBatch, outcomes: Sequence[Added] | RequestRefused) -> None:
+        count = len(waiting.batch)
+        self._budget.give(waiting.batch.size + count * _ENTRY_BYTES)
+        waiting.answer([outcomes] * count if isinstance(outcomes, RequestRefused) else outcomes)

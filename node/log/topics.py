@@ -1,0 +1,358 @@
+"""AdminService: topics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from cluster import features
+from cluster.api import Cluster
+from cluster.controller import commands as c
+from cluster.controller.model import OperationKind
+from cluster.controller.plan import assign_groups
+from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
+from node.base.rpc.paging import page
+from node.log.partition_growth.driver import GrowthDriver
+from node.store.metadata.catalog_access import CatalogAccess, full_limit
+from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.public_rows import topic_config, topic_info
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.growth import grown
+from node.store.metadata.topics.model import (
+    REPLICATION_FACTOR,
+    TRANSACTIONS_TOPIC,
+    Topic,
+    TopicGrowth,
+    is_short_name,
+)
+from node.store.metadata.topics.queue_settings import refuse_lifetime
+from node.store.metadata.topics.replication import pending_factor
+from node.store.metadata.topics.subscription_settings import effective_config
+from node.store.metadata.topics.topic_settings import feature_level_of, violations, with_defaults
+from quorumq.v1 import admin_pb2 as pb
+
+
+class AdminTopics:
+    def __init__(
+        self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess, growth: GrowthDriver
+    ) -> None:
+        self._growth = growth
+        self._cluster = cluster
+        self._router = router
+        self._access = access
+
+    # --- create ----------------------------------------------------------------------------------
+
+    async def create_topic(
+        self,
+        request: pb.CreateTopicRequest,
+        call: Call,
+        *,
+        amend: Callable[[t.CreateTopic], t.CreateTopic] = lambda command: command,
+    ) -> pb.CreateTopicResponse:
+        """`amend` adds to the command what the request cannot express."""
+
+        def make() -> t.CreateTopic:
+            return amend(self.create_command(name, config))
+
+        deadline = Deadline.of(call)
+        name, config = full_name(request.name), request.config
+        refuse_unknown_fields(config, "config")
+        _refuse_violations(violations(config, feature_level_max=self._feature_level))
+        await self._access.current(deadline)
+        await self._ensure_version(config)
+        catalog = self._access.catalog
+        topic, created_id = catalog.topic_by_name(name), ""
+        if topic is None:
+            if request.validate_only:
+                return pb.CreateTopicResponse(topic=self._would_be(make()))
+            created_id = await self._create(make, deadline)
+            topic = catalog.topic_by_name(name)
+            if topic is None:
+                raise RequestRefused(
+                    "TOPIC_NOT_FOUND", f"topic {name} was deleted while it was created"
+                )
+        existed = topic.topic_id != created_id
+        if existed:
+            _refuse_other_settings(topic, config)
+        if not request.validate_only:
+            await self._leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
+        return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
+
+    async def _ensure_version(self, config: pb.TopicConfig) -> None:
+        """Older nodes would ignore these settings. Raises RequestRefused."""
+        if config.retention_keeps_backlog:
+            await self._router.ensure_cluster_version(features.KEPT_BACKLOG)
+        if config.compaction:
+            await self._router.ensure_cluster_version(features.COMPACTION)
+
+    async def _create(self, make: Callable[[], t.CreateTopic], deadline: Deadline) -> str:
+        """The new topic's id; "" if somebody was quicker."""
+        try:
+            reply = await self._access.command(make, t.TopicCreated, deadline)
+        except RequestRefused as refused:
+            if refused.reason == "ALREADY_EXISTS":
+                return ""  # whether with equal settings is for the caller to look at
+            raise
+        return "" if reply.already_existed else reply.topic_id
+
+    def create_command(self, name: str, config: pb.TopicConfig) -> t.CreateTopic:
+        """Raises RequestRefused NOT_ENOUGH_NODES."""
+        partitions = config.partitions if config.HasField("partitions") else 1
+        factor = self._replication_factor(config)
+        try:
+            assignment = assign_groups(
+                self._access.catalog,
+                partitions=partitions,
+                replication_factor=factor,
+                rotation=self._access.catalog.numbers.next_topic,
+                homes=self._nodes(self._cluster.has_room),
+                alive=self._nodes(self._cluster.is_alive),
+            )
+        except ValueError as error:
+            raise RequestRefused("NOT_ENOUGH_NODES", str(error)) from error
+        return t.CreateTopic(
+            name=name,
+            partitions=partitions,
+            replication_factor=factor,
+            settings=_settings(config, self._feature_level, _pending_default(config, factor)),
+            assignment=assignment,
+        )
+
+    def _would_be(self, command: t.CreateTopic) -> pb.TopicInfo:
+        """Raises RequestRefused QUOTA."""
+        full = full_limit(self._access.catalog, command)
+        if full is not None:
+            raise RequestRefused(
+                "QUOTA", f"the cluster can have {full[1]} {full[0]} at most", limit=full
+            )
+        return topic_info(
+            Topic(
+                number=0,
+                topic_id="",
+                name=command.name,
+                partitions=command.partitions,
+                replication_factor=command.replication_factor,
+                settings=command.settings,
+                settings_version=0,
+                created_at_ms=0,
+                group_ids=(),
+            )
+        )
+
+    @property
+    def _feature_level(self) -> int:
+        return feature_level_of(self._access.catalog)
+
+    def _replication_factor(self, config: pb.TopicConfig) -> int:
+        if config.HasField("replication_factor"):
+            return config.replication_factor
+        return max(1, min(REPLICATION_FACTOR, self._access.catalog.active_machine_count()))
+
+    def _nodes(self, are_such: Callable[[int], bool]) -> frozenset[int]:
+        node_ids = (member.node_id for member in self._access.catalog.members())
+        return frozenset(filter(are_such, node_ids))
+
+    async def _leaders(self, topic: Topic, deadline: Deadline) -> None:
+        """Returns when every partition has one, or at the deadline."""
+        for group_id in topic.group_ids:
+            try:
+                await self._router.hold(group_id, deadline)
+            except RequestRefused:
+                return
+
+    # --- alter -----------------------------------------------------------------------------------
+
+    async def alter_topic(self, request: pb.AlterTopicRequest, call: Call) -> pb.AlterTopicResponse:
+        deadline = Deadline.of(call)
+        refuse_unknown_fields(request.config, "config")
+        name, topic_id = _managed_name(request.name), _topic_id(request)
+        await self._access.current(deadline)
+        await self._ensure_version(request.config)
+        topic, command, partitions = self._alteration(name, topic_id, request)
+        if partitions > topic.partitions:
+            await self._growth.check(
+                replace(topic, replication_factor=command.replication_factor), partitions
+            )
+        if request.validate_only:
+            return pb.AlterTopicResponse(topic=_altered(topic, command, partitions))
+        reply = await self._access.command(
+            lambda: self._alteration(name, topic.topic_id, request)[1], t.TopicAltered, deadline
+        )
+        if partitions > topic.partitions:
+            await self._growth.grow(topic, partitions, deadline)
+        topic = self._access.replicated_topic_here(name, topic_id)
+        return pb.AlterTopicResponse(
+            topic=topic_info(topic), operation_id=reply.operation_id or self._moving(topic)
+        )
+
+    def _moving(self, topic: Topic) -> str | None:
+        """The operation that moves its replicas already. A first try may have begun it, whose
+        answer was lost."""
+        for row in self._access.catalog.running_operations():
+            if row.kind == OperationKind.ALTER_REPLICATION and row.owner == topic.number:
+                return row.operation_id
+        return None
+
+    def alter_command(
+        self, name: str, topic_id: str | None, request: pb.AlterTopicRequest
+    ) -> tuple[Topic, t.AlterTopic]:
+        """Returns the command for a change of settings alone. Raises as `_alteration`."""
+        topic, command, partitions = self._alteration(name, topic_id, request)
+        if partitions != topic.partitions:
+            _refuse_violations([("config.partitions", "can be raised only by AlterTopic")])
+        return topic, command
+
+    def _alteration(
+        self, name: str, topic_id: str | None, request: pb.AlterTopicRequest
+    ) -> tuple[Topic, t.AlterTopic, int]:
+        """Also returns the wanted number of partitions. Raises RequestRefused TOPIC_NOT_FOUND,
+        TOPIC_REPLACED, BAD_CONFIG, BAD_REQUEST, NOT_ENOUGH_NODES."""
+        topic = self._access.replicated_topic_here(name, topic_id)
+        old = pb.TopicConfig.FromString(topic.settings)
+        old.partitions, old.replication_factor = topic.partitions, topic.replication_factor
+        new = merged(old, request.config, request.update_mask)
+        if not new.HasField("feature_level"):
+            new.feature_level = self._feature_level
+        wrong = violations(new, feature_level_max=self._feature_level)
+        named = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
+        for field in named if topic.is_internal else ():
+            if field != "replication_factor":
+                wrong.append((f"config.{field}", "cannot be changed in an internal topic"))
+        if new.partitions < topic.partitions:
+            wrong.append(("config.partitions", f"may only rise, from {topic.partitions}"))
+        level = with_defaults(old).feature_level
+        if new.feature_level < level:
+            wrong.append(("config.feature_level", f"may only rise, from {level}"))
+        _refuse_violations(wrong)
+        if new.partitions > topic.partitions:
+            for row in self._access.catalog.subscriptions_of(topic.number):
+                subscription = pb.SubscriptionConfig.FromString(row.settings)
+                refuse_lifetime(effective_config(subscription), "config.partitions")
+        factor = self._replication_factor(new)
+        active = self._access.catalog.active_machine_count()
+        if factor > max(active, topic.replication_factor):
+            raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
+        is_chosen = "replication_factor" in named
+        pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
+        command = t.AlterTopic(
+            topic_id=topic.topic_id,
+            settings_version=topic.settings_version,
+            settings=_settings(new, self._feature_level, pending),
+            replication_factor=factor,
+        )
+        return topic, command, new.partitions
+
+    # --- delete, list ----------------------------------------------------------------------------
+
+    async def delete_topic(
+        self, request: pb.DeleteTopicRequest, call: Call
+    ) -> pb.DeleteTopicResponse:
+        """With topic_id a repeat is OK: what it names is gone."""
+        deadline = Deadline.of(call)
+        name, topic_id = _managed_name(request.name), _topic_id(request)
+        await self._access.current(deadline)
+        catalog = self._access.catalog
+        is_gone = catalog.topic_by_name(name) is None
+        if is_gone and topic_id is not None and catalog.was_deleted(topic_id):
+            return pb.DeleteTopicResponse(topic_id=topic_id)
+        # Decided once: a second try must not delete a topic that took the name meanwhile.
+        topic = self._access.replicated_topic_here(name, topic_id)
+        if topic.is_internal and all(map(self._has_replica, topic.group_ids)):
+            text = f"{name} can be deleted only after all replicas of a partition were removed"
+            raise RequestRefused("OPERATION_CONFLICT", text)
+        command = t.DeleteTopic(topic_id=topic.topic_id)
+        await self._access.command(lambda: command, c.Done, deadline)
+        return pb.DeleteTopicResponse(topic_id=command.topic_id)
+
+    def _has_replica(self, group_id: int) -> bool:
+        catalog = self._access.catalog
+        group = catalog.group(group_id)
+        # A replacement that the controller has planned is empty until a leader adds it.
+        return group is not None and any(
+            catalog.is_current(one.node_id, one.incarnation)
+            for one in group.replicas
+            if one.replica_id in group.observed.members()
+        )
+
+    async def list_topics(self, request: pb.ListTopicsRequest, call: Call) -> pb.ListTopicsResponse:
+        namespace = request.namespace if request.HasField("namespace") else None
+        if namespace is not None and not is_short_name(namespace):
+            raise RequestRefused(
+                "BAD_NAME", f"{namespace!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
+            )
+        await self._access.fresh(Deadline.of(call))
+        topics = []
+        for topic in self._access.catalog.topics():
+            its_namespace, _, short = topic.name.partition("/")
+            matches = namespace in (None, its_namespace) and short.startswith(request.name_prefix)
+            if matches and call.may_list(topic.name):
+                topics.append(topic)
+        topics.sort(key=lambda topic: topic.name)
+        chosen, token = page(
+            topics, lambda topic: topic.name, size=request.page_size, token=request.page_token
+        )
+        return pb.ListTopicsResponse(topics=map(topic_info, chosen), next_page_token=token)
+
+
+def _topic_id(request: pb.AlterTopicRequest | pb.DeleteTopicRequest) -> str | None:
+    return request.topic_id if request.HasField("topic_id") else None
+
+
+def _refuse_violations(wrong: list[tuple[str, str]]) -> None:
+    if wrong:
+        field, description = wrong[0]
+        raise RequestRefused("BAD_CONFIG", f"{field}: {description}", violations=wrong)
+
+
+def _refuse_other_settings(topic: Topic, config: pb.TopicConfig) -> None:
+    """Raises RequestRefused ALREADY_EXISTS unless the settings asked for are those that hold.
+    A replication factor or feature level that is not given may be any: the default depends on the
+    nodes that there were. Any number of partitions that the topic has had is accepted, so that
+    programs which create their topics at startup keep working."""
+    asked, there = with_defaults(config), with_defaults(topic_config(topic))
+    if any(len(growth.boundary_offsets) == asked.partitions for growth in topic.growths):
+        asked.partitions = there.partitions
+    for name in ("replication_factor", "feature_level"):
+        if not config.HasField(name):
+            setattr(asked, name, getattr(there, name))
+    refuse_others(f"topic {topic.name}", asked=asked, there=there)
+
+
+def _managed_name(name: str) -> str:
+    """Returns the full name, for the calls that also apply to the internal topic."""
+    return name if name == TRANSACTIONS_TOPIC else full_name(name)
+
+
+def _pending_default(config: pb.TopicConfig, factor: int) -> int:
+    """Returns the default factor if `config` asks for it and got the lower `factor`, or else 0."""
+    is_short = not config.HasField("replication_factor") and factor < REPLICATION_FACTOR
+    return REPLICATION_FACTOR if is_short else 0
+
+
+def _settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes:
+    """Returns what the catalog keeps: the fields that were given, the pending replication factor,
+    and the feature level, so that it does not rise with the software."""
+    kept = pb.TopicConfig()
+    kept.CopyFrom(config)
+    kept.ClearField("partitions")
+    kept.ClearField("replication_factor")
+    if pending:
+        kept.replication_factor = pending
+    if not kept.dedup_overflow:
+        kept.ClearField("dedup_overflow")  # older nodes could not read UNSPECIFIED
+    if not kept.HasField("feature_level"):
+        kept.feature_level = feature_level
+    return kept.SerializeToString(deterministic=True)
+
+
+def _altered(topic: Topic, command: t.AlterTopic, partitions: int) -> pb.TopicInfo:
+    """As it would be."""
+    if partitions > topic.partitions:
+        growth = TopicGrowth(partitions=partitions, boundary_offsets=(), next_subscription=0)
+        topic = grown(topic, growth)
+    return topic_info(
+        replace(topic, settings=command.settings, replication_factor=command.replication_factor)
+    )

@@ -1,0 +1,1 @@
+"""Implements what spans partitions: named queues, exchanges, schedules and transactions."""

@@ -1,0 +1,70 @@
+"""Defines the interface that replicated and exclusive queues implement."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from node.base.rpc.call import Call
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.source import ConsumerOptions, MessageSource
+from node.messaging.queues.spec import QueueSpec
+from quorumq.v1 import queues_pb2 as pb
+
+
+class QueueHandle(Protocol):
+    """Refers to one queue, and never to a later one of its name.
+
+    The asynchronous methods return None if the queue has been deleted, and raise RequestRefused.
+    """
+
+    name: str  # as clients know it
+    key: str  # the escaped name with its namespace
+    storage_id: str  # of the topic or the memory that holds its messages
+    # ACL entries refer to these. The resource is a topic name, and empty for a reply mailbox.
+    resource: str
+    subscription: str
+    is_exclusive: bool  # It belongs to one connection.
+
+    @property
+    def is_single_active(self) -> bool:
+        """Returns whether only one consumer at a time receives messages."""
+
+    @property
+    def shows_delivery_count(self) -> bool:
+        """Returns whether consumers are told how often a message has been delivered."""
+
+    def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
+        """Returns the queue's messages. The caller must call `attach` at once, with the same
+        options, or `take` if there are none."""
+
+    async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
+        """Returns the settings and counts. With `renew`, this counts as a use of the queue."""
+
+    async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
+        """Completes a declaration, which is a use. Raises ALREADY_EXISTS for other settings."""
+
+    async def purge(self, call: Call) -> int | None:
+        """Discards the ready messages, and returns their number."""
+
+    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
+        """Returns the number of ready messages, once no node routes to the queue."""
+
+    async def claim(self, call: Call) -> bool:
+        """Completes an automatic deletion that is due, and returns whether the queue is left. The
+        loss of a connection then does not delete it until the caller has had time to consume."""
+
+    async def release(self) -> None:
+        """Follows the orderly departure of a consumer, once its source has been flushed. If that
+        ends an auto-delete queue, it returns when no node routes to the queue."""
+
+
+def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> RequestRefused | None:
+    """Returns OPERATION_CONFLICT if the counts violate a condition of the request."""
+    for condition, is_failed, text in (
+        ("if_unused", request.if_unused and info.consumers, "in use"),
+        ("if_empty", request.if_empty and info.ready_messages, "not empty"),
+    ):
+        if is_failed:
+            message = f"queue {request.name!r} is {text}"
+            return RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])
+    return None

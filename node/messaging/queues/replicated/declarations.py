@@ -1,0 +1,280 @@
+"""Creates, changes and deletes the queues that all protocol adapters share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.delivery.subscriptions.service import AdminSubscriptions
+from node.log.topics import AdminTopics
+from node.messaging.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
+from node.messaging.queues.spec import QueueChange, QueueSpec
+from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.access import ObjectStore, not_known
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.partition_router import full_name
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import subscription_settings as settings
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
+from node.v1.objects_pb2 import QueueDefinition
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import Earliest, StartPosition
+
+ATTRIBUTE_BYTES_MAX = 60 << 10
+# A message of 1 MiB fits with its attributes, even if an adapter stores them twice.
+RECORD_BYTES_MAX = (2 << 20) + (64 << 10)
+BATCH_BYTES_MAX = 4 << 20
+
+_QUEUES_PER_TURN = 200
+_SPARE_SUBSCRIPTION = "messages"
+_NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
+
+
+class QueueDeclarations:
+    """Manages queues by their keys, which are escaped names with a namespace.
+
+    One catalog command creates a queue's topic, subscription and object. The object is marked
+    until every partition has opened the subscription, and whoever finds the mark completes that
+    step. A node can therefore die at any point without leaving an unusable queue.
+    """
+
+    def __init__(
+        self, objects: ObjectStore, topics: AdminTopics, subscriptions: AdminSubscriptions
+    ) -> None:
+        self.directory = QueueDirectory(objects.catalog)
+        self._objects = objects
+        self._catalog = objects.catalog
+        self._topics = topics
+        self._subscriptions = subscriptions
+
+    async def find(self, key: str, call: Call, *, fresh: bool) -> NamedQueue | None:
+        queue = None if fresh else self.directory.get(key)
+        # Without an object, the queue does not prove that the cluster is of a recent version.
+        if queue is not None and not queue.is_opening and self._objects.is_enabled:
+            return queue
+        deadline = Deadline.of(call)
+        await self.current(key, call)
+        return await self._opened(key, deadline)
+
+    async def current(self, key: str, call: Call) -> NamedQueue | None:
+        """Returns a queue after catching up with the controller, even if it is not open yet."""
+        is_fresh = await self._objects.refresh(Deadline.of(call))
+        if (queue := self.directory.get(key)) is None and not is_fresh:
+            raise not_known(f"queue {key}")
+        return queue
+
+    async def list(self, namespace: str | None, call: Call) -> Sequence[NamedQueue]:
+        """Returns the queues of a namespace, or of all for None, ordered by name."""
+        await self._objects.refresh(Deadline.of(call))
+        queues = []
+        for number, key in enumerate(self.directory.keys_in(namespace), start=1):
+            if number % _QUEUES_PER_TURN == 0:
+                await asyncio.sleep(0)
+            if (queue := self.directory.get(key)) is not None:
+                queues.append(queue)
+        return sorted(queues, key=lambda queue: queue.name)
+
+    async def declare(self, key: str, name: str, spec: QueueSpec, call: Call) -> NamedQueue | None:
+        """Returns the new queue, or None after a lost race. `spec.topic` is a full name."""
+        deadline = Deadline.of(call)
+        stored = await self._objects.write(partial(self._declaration, key, name, spec), deadline)
+        if stored is None:
+            return None
+        queue = await self._opened(key, deadline)
+        return queue if queue and queue.subscription_id == stored.subscription_id else None
+
+    async def update(
+        self, key: str, change: Callable[[NamedQueue], QueueChange], call: Call
+    ) -> NamedQueue:
+        deadline = Deadline.of(call)
+        await self._objects.write(partial(self._change, key, change), deadline)
+        if (queue := await self._opened(key, deadline)) is None:
+            raise _no_queue(key)
+        return queue
+
+    async def delete(self, queue: NamedQueue, call: Call) -> None:
+        """Deletes what was created for the queue, but no topic that has other subscriptions."""
+        topic = self._catalog.topic_by_id(queue.topic_id)
+        if topic is None:
+            return
+        try:
+            if not queue.owns_subscription:
+                await self._objects.delete(partial(self._object_of, queue), Deadline.of(call))
+            elif queue.owns_topic and len(self._catalog.subscriptions_of(topic.number)) == 1:
+                request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
+                await self._topics.delete_topic(request, call)
+            else:
+                deletion = pb.DeleteSubscriptionRequest(
+                    topic=topic.name, name=queue.subscription, subscription_id=queue.subscription_id
+                )
+                await self._subscriptions.delete_subscription(deletion, call)
+        except RequestRefused:
+            # Another caller may have been faster.
+            if self._catalog.subscription_by_id(queue.subscription_id) is not None:
+                raise
+
+    def _object_of(self, queue: NamedQueue) -> StoredObject | None:
+        row = self._catalog.object_by_name(QUEUE_KIND, queue.key)
+        return row if row is not None and row.subscription_id == queue.subscription_id else None
+
+    async def _opened(self, key: str, deadline: Deadline) -> NamedQueue | None:
+        """Returns the queue once all of its partitions can deliver."""
+        while (queue := self.directory.get(key)) is not None and queue.is_opening:
+            try:
+                await self._subscriptions.begin(*self._rows(queue), deadline)
+            except RequestRefused:
+                if self._object_of(queue) is not None:
+                    raise
+            else:
+                await self._objects.write(partial(self._end_of_opening, queue), deadline)
+        return queue
+
+    def _end_of_opening(self, opened: NamedQueue, request_id: int) -> o.PutObject | None:
+        queue = self.directory.get(opened.key)
+        if queue is None or not queue.is_opening or self._object_of(opened) is None:
+            return None
+        return _put(queue, request_id, attributes=queue.attributes, is_opening=False)
+
+    def _rows(self, queue: NamedQueue) -> tuple[Topic, Subscription]:
+        topic = self._catalog.topic_by_id(queue.topic_id)
+        row = self._catalog.subscription_by_id(queue.subscription_id)
+        assert topic is not None, f"queue {queue.key} is outdated"
+        assert row is not None, f"queue {queue.key} is outdated"
+        return topic, row
+
+    def _declaration(
+        self, key: str, name: str, spec: QueueSpec, request_id: int
+    ) -> o.DeclareQueue | None:
+        if self.directory.get(key) is not None:
+            return None
+        if (taken := self._catalog.object_by_name(QUEUE_KIND, key)) is not None:
+            if not taken.topic_id:  # An exclusive queue has the key.
+                return None
+            raise RequestRefused("ALREADY_EXISTS", f"the object {key} is not a valid queue")
+        topic_name, subscription = full_name(spec.topic or key), spec.subscription or SUBSCRIPTION
+        topic = self._catalog.topic_by_name(topic_name)
+        if topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
+            # A subscription called `queue` would be a second queue, with the spare topic's name.
+            topic_name, subscription = spec.spare_topic, _SPARE_SUBSCRIPTION
+            topic = self._catalog.topic_by_name(topic_name)
+        row = self._catalog.subscription_by_name(topic.number, subscription) if topic else None
+        if row is not None and row.kind is not SubscriptionKind.QUEUE:
+            text = f"subscription {subscription} of {topic_name} is a stream, not a queue"
+            raise RequestRefused("ALREADY_EXISTS", text)
+        definition = QueueDefinition(
+            name=name,
+            owns_topic=topic is None,
+            owns_subscription=row is None,
+            is_opening=True,
+            attributes=_checked(spec.attributes),
+        )
+        return o.DeclareQueue(
+            put=o.PutObject(
+                kind=QUEUE_KIND,
+                name=key,
+                value=definition.SerializeToString(deterministic=True),
+                revision=0,
+                topic_id=topic.topic_id if topic else "",
+                subscription_id=row.subscription_id if row else "",
+                request_id=request_id,
+            ),
+            topic=_NO_TOPIC if topic else self._new_topic(topic_name, spec.topic_config),
+            subscription=_new_subscription(topic_name, subscription, spec, topic is None),
+        )
+
+    def _new_topic(self, name: str, overrides: pb.TopicConfig) -> t.CreateTopic:
+        record_bytes = overrides.record_bytes_max or RECORD_BYTES_MAX
+        config = pb.TopicConfig(
+            retention_consumed=True,
+            record_bytes_max=record_bytes,
+            batch_bytes_max=max(BATCH_BYTES_MAX, record_bytes),
+        )
+        config.MergeFrom(overrides)
+        if wrong := violations(config, feature_level_max=feature_level_of(self._catalog)):
+            raise settings.bad_config(*wrong[0])
+        return self._topics.create_command(name, config)
+
+    def _change(
+        self, key: str, change: Callable[[NamedQueue], QueueChange], request_id: int
+    ) -> o.ChangeQueue:
+        if (queue := self.directory.get(key)) is None:
+            raise _no_queue(key)
+        wanted, (topic, _) = change(queue), self._rows(queue)
+        alter_topic = t.AlterTopic(
+            topic_id=topic.topic_id,
+            settings_version=topic.settings_version,
+            settings=topic.settings,
+        )
+        if queue.owns_topic and (wanted.topic_config is not None or wanted.topic_fields):
+            mask = FieldMask(paths=wanted.topic_fields)
+            request = pb.AlterTopicRequest(config=wanted.topic_config, update_mask=mask)
+            _, alter_topic = self._topics.alter_command(topic.name, topic.topic_id, request)
+        alteration = pb.AlterSubscriptionRequest(
+            topic=topic.name,
+            config=wanted.subscription_config,
+            update_mask=FieldMask(paths=wanted.subscription_fields),
+        )
+        attributes = _checked({**queue.attributes, **wanted.attributes})
+        return o.ChangeQueue(
+            put=_put(queue, request_id, attributes=attributes, is_opening=queue.is_opening),
+            topic=alter_topic,
+            subscription=self._subscriptions.alter_command(queue.subscription_id, alteration),
+        )
+
+
+def _new_subscription(
+    topic: str, name: str, spec: QueueSpec, is_new_topic: bool
+) -> t.CreateSubscription:
+    config = pb.SubscriptionConfig()
+    config.CopyFrom(spec.subscription_config)
+    config.kind = pb.SUBSCRIPTION_KIND_QUEUE
+    settings.check(config, topic=topic)
+    if spec.start.HasField("offset"):
+        raise bad_request("start", "a queue cannot begin at an offset")
+    start = StartPosition(earliest=Earliest()) if is_new_topic else spec.start
+    return t.CreateSubscription(
+        topic_id="",
+        name=name,
+        kind=SubscriptionKind.QUEUE,
+        settings=settings.stored(settings.with_stored_filter(config, b"")),
+        start=start.SerializeToString(),
+    )
+
+
+def _put(
+    queue: NamedQueue, request_id: int, *, attributes: Mapping[str, bytes], is_opening: bool
+) -> o.PutObject:
+    definition = QueueDefinition(
+        name=queue.name,
+        owns_topic=queue.owns_topic,
+        owns_subscription=queue.owns_subscription,
+        is_opening=is_opening,
+        attributes=attributes,
+    )
+    return o.PutObject(
+        kind=QUEUE_KIND,
+        name=queue.key,
+        value=definition.SerializeToString(deterministic=True),
+        revision=queue.revision,
+        topic_id=queue.topic_id,
+        subscription_id=queue.subscription_id,
+        request_id=request_id,
+    )
+
+
+def _checked(attributes: Mapping[str, bytes]) -> Mapping[str, bytes]:
+    size = sum(map(len, attributes.values()))
+    if size > ATTRIBUTE_BYTES_MAX:
+        text = f"have {size} bytes, but at most {ATTRIBUTE_BYTES_MAX} are allowed"
+        raise settings.bad_config("attributes", text)
+    return attributes
+
+
+def _no_queue(key: str) -> RequestRefused:
+    return RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {key}")

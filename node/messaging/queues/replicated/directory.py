@@ -1,0 +1,141 @@
+"""Finds the queues of protocol adapters in this node's catalog.
+
+A queue is a QUEUE subscription with a name. An object of kind `queue` gives it that name. Without
+an object, a subscription called `queue` has the name of its topic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.public_rows import topic_config
+from node.store.metadata.topics import subscription_settings
+from node.store.metadata.topics.model import SubscriptionKind, namespace_of
+from node.store.metadata.topics.names import unescape
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.objects_pb2 import QueueDefinition
+from quorumq.v1 import admin_pb2 as pb
+
+SUBSCRIPTION = "queue"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class NamedQueue:
+    """Describes a queue. Instances are shared, so callers must not modify the two configs."""
+
+    name: str  # as clients know it
+    key: str  # the escaped name with its namespace
+    topic: str
+    topic_id: str
+    partitions: int
+    subscription: str
+    subscription_id: str
+    topic_config: pb.TopicConfig
+    subscription_config: pb.SubscriptionConfig
+    attributes: Mapping[str, bytes]  # by protocol
+    revision: int  # 0 means that it has no object
+    owns_topic: bool
+    owns_subscription: bool
+    is_opening: bool  # See QueueDefinition.
+    created_at_ms: int
+    modified_at_ms: int
+
+
+class QueueDirectory:
+    """Builds each queue once for each version of the catalog."""
+
+    def __init__(self, catalog: TopicTables) -> None:
+        self._catalog = catalog
+        self._version = 0
+        self._queues: dict[str, NamedQueue] = {}
+
+    def get(self, key: str) -> NamedQueue | None:
+        if self._version != self._catalog.version:
+            self._version = self._catalog.version
+            self._queues.clear()
+        queue = self._queues.get(key)
+        if queue is None and (queue := self._build(key)) is not None:
+            self._queues[key] = queue
+        return queue
+
+    def keys_in(self, namespace: str | None) -> list[str]:
+        """Returns the keys under which the namespace, or any for None, may have queues."""
+        names = (row.name for row in self._catalog.objects_of(QUEUE_KIND))
+        if namespace is None:
+            return sorted({*names, *(topic.name for topic in self._catalog.topics())})
+        keys = {name for name in names if namespace_of(name) == namespace}
+        return sorted(keys.union(topic.name for topic in self._catalog.topics_in(namespace)))
+
+    def of_topic(self, name: str) -> Iterator[NamedQueue]:
+        """Yields the queues on a topic, beginning with the one that has the topic's name."""
+        if (topic := self._catalog.topic_by_name(name)) is None:
+            return
+        rows = self._catalog.objects_of_topic(topic.topic_id)
+        for key in dict.fromkeys((name, *(row.name for row in rows if row.kind == QUEUE_KIND))):
+            if (queue := self.get(key)) is not None and queue.topic == name:
+                yield queue
+
+    def of_subscription(self, subscription_id: str) -> NamedQueue | None:
+        row = self._catalog.subscription_by_id(subscription_id)
+        topic = self._catalog.topic(row.topic) if row is not None else None
+        queues = self.of_topic(topic.name) if topic is not None else ()
+        return next((queue for queue in queues if queue.subscription_id == subscription_id), None)
+
+    def names_of(self, subscription_id: str) -> tuple[str, str] | None:
+        """Returns the namespace and the name of the subscription's queue."""
+        queue = self.of_subscription(subscription_id)
+        return None if queue is None else (namespace_of(queue.key), queue.name)
+
+    def name_of(self, topic: str, subscription: str) -> str:
+        """Returns the name of the subscription's queue, or an empty string if it is none."""
+        return next(
+            (one.name for one in self.of_topic(topic) if one.subscription == subscription), ""
+        )
+
+    def _build(self, key: str) -> NamedQueue | None:
+        catalog = self._catalog
+        stored = catalog.object_by_name(QUEUE_KIND, key)
+        if stored is None:
+            topic = catalog.topic_by_name(key)
+            row = catalog.subscription_by_name(topic.number, SUBSCRIPTION) if topic else None
+        else:
+            topic = catalog.topic_by_id(stored.topic_id)
+            row = catalog.subscription_by_id(stored.subscription_id)
+        if topic is None or row is None or row.kind is not SubscriptionKind.QUEUE:
+            return None
+        definition = _definition(stored)
+        # A restore may have renamed the queue, so the stored name serves only hashed keys.
+        name = unescape(key.partition("/")[2]) or definition.name
+        if not name:
+            return None
+        return NamedQueue(
+            name=name,
+            key=key,
+            topic=topic.name,
+            topic_id=topic.topic_id,
+            partitions=topic.partitions,
+            subscription=row.name,
+            subscription_id=row.subscription_id,
+            topic_config=topic_config(topic),
+            subscription_config=subscription_settings.with_defaults(row.kind, row.settings),
+            attributes=dict(definition.attributes),
+            revision=stored.revision if stored else 0,
+            owns_topic=definition.owns_topic,
+            # The queue would go on existing without an object if this subscription stayed.
+            owns_subscription=definition.owns_subscription
+            or (topic.name, row.name) == (key, SUBSCRIPTION),
+            is_opening=definition.is_opening,
+            created_at_ms=(stored or row).created_at_ms,
+            modified_at_ms=stored.modified_at_ms if stored else row.created_at_ms,
+        )
+
+
+def _definition(stored: StoredObject | None) -> QueueDefinition:
+    try:
+        return QueueDefinition.FromString(stored.value if stored else b"")
+    except DecodeError:  # Only a restore can store an unchecked value.
+        return QueueDefinition()

@@ -1,0 +1,317 @@
+"""Implements the queue interface for a subscription of a replicated topic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from cluster import features
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.source import ConsumerOptions, MessageSource
+from node.delivery.push.sources import ReplicatedSources
+from node.messaging.queues.handle import deletion_refusal
+from node.messaging.queues.replicated.declarations import QueueDeclarations
+from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.queues.replicated.views import BrokerCall, QueueViews
+from node.messaging.queues.spec import QueueChange, QueueSpec
+from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.topics.queue_settings import (
+    config_of,
+    refuse_lifetime,
+    refuse_other_config,
+    subscription_config_of,
+)
+from node.store.metadata.topics.subscription_settings import (
+    bad_config,
+    effective_config,
+    uses_selection,
+)
+from node.v1.consume_pb2 import CountQueueRequest
+from quorumq.channel import Q, R
+from quorumq.v1 import queues_pb2 as pb
+
+_GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
+# A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
+_LAST_COUNT_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicatedServices:
+    """Holds what all replicated queues of a node use.
+
+    `spread` returns when all nodes route by this node's version of the catalog.
+    `delete_unbound` runs a deletion after removing most of the queue's bindings.
+    """
+
+    router: PartitionRouter
+    declarations: QueueDeclarations
+    views: QueueViews
+    sources: ReplicatedSources
+    spread: Callable[[], Awaitable[object]]
+    delete_unbound: Callable[[NamedQueue, Callable[[Call], Awaitable[None]], Call], Awaitable[None]]
+
+    async def create(
+        self, key: str, name: str, spec: QueueSpec, call: Call
+    ) -> ReplicatedQueue | None:
+        """Returns None if another caller has taken the key."""
+        if uses_selection(spec.subscription_config):
+            await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
+        if spec.config is not None:
+            await self.router.ensure_cluster_version(features.DECLARED_QUEUES)
+            topic = self.router.catalog.topic_by_name(key)
+            if topic is not None:
+                _refuse_other_partitions(name, topic.partitions, spec)
+            if (spec.topic_config.partitions if topic is None else topic.partitions) > 1:
+                refuse_lifetime(spec.config, "config")
+                refuse_lifetime(spec.subscription_config.policy, "policy")
+        row = await self.declarations.declare(key, name, spec, call)
+        return None if row is None else ReplicatedQueue(row, self)
+
+
+class ReplicatedQueue:
+    """Implements `QueueHandle`. The leaders of the queue's partitions have its counts."""
+
+    is_exclusive = False
+
+    def __init__(self, row: NamedQueue, services: ReplicatedServices) -> None:
+        self.name = row.name
+        self.key = row.key
+        self.storage_id = row.topic_id
+        self.resource = row.topic
+        self.subscription = row.subscription
+        self._row = row
+        self._services = services
+
+    @property
+    def is_single_active(self) -> bool:
+        return self._row.subscription_config.single_active_consumer
+
+    @property
+    def shows_delivery_count(self) -> bool:
+        config = effective_config(self._row.subscription_config)
+        return config.shows_delivery_count or config.HasField("delivery_limit")
+
+    def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
+        sources = self._services.sources
+        return sources.of(self._row, self._count_ready, priority=priority, options=options)
+
+    def settings(self) -> pb.QueueInfo:
+        """Describes the queue without its counts."""
+        return _info_of(self._row)
+
+    async def count(
+        self, call: Call, deadline: Deadline, *, renew: bool, is_poll: bool = False
+    ) -> pb.QueueInfo | None:
+        """Asks the leaders, which first delete the queue if it is no longer wanted."""
+        request = CountQueueRequest(
+            subscription_id=self._row.subscription_id, renew=renew, is_poll=is_poll
+        )
+        counts = await self._ask(self._services.views.count, request, call, deadline)
+        return None if counts is None else _with_counts(self._row, counts)
+
+    async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
+        if renew:  # Monitoring must not interrupt the leasing ahead.
+            await self._quiesce()
+        return await self.count(call, Deadline.of(call), renew=renew)
+
+    async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
+        row = self._row
+        if spec.config is None and not self._may_be_unwanted():
+            return _info_of(row)
+        # This comes first, because an abandoned queue's settings are no obstacle.
+        info = await self._review(self._services.views.claim, call, renew=True)
+        if info is None or spec.config is None:
+            return info
+        _refuse_other(row, spec.config)
+        _refuse_other_partitions(row.name, row.partitions, spec)
+        if spec.policy is not None and spec.policy != row.subscription_config.policy:
+            await self._services.declarations.update(
+                row.key, _policy_change(row, spec.policy), call
+            )
+            info.ClearField("policy")
+            info.MergeFrom(pb.QueueInfo(policy=spec.policy))
+        return info
+
+    async def purge(self, call: Call) -> int | None:
+        await self._quiesce()
+        request = pb.PurgeQueueRequest(name=self._row.subscription_id)
+        answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
+        return None if answers is None else sum(answer.purged_messages for answer in answers)
+
+    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
+        """Checks the conditions just before the deletion, but not in the same step."""
+        info: pb.QueueInfo | None = _info_of(self._row)
+        if is_conditional := request.if_unused or request.if_empty:
+            info = await self._finish(call, Deadline.of(call))
+        else:
+            # A queue that has lost its majority, or is not open yet, can be deleted nevertheless.
+            deadline = Deadline(min(_LAST_COUNT_S, Deadline.of(call).left_s() / 2))
+            with suppress(RequestRefused):
+                info = await self._finish(call, deadline)
+        if info is not None:
+            if (refusal := deletion_refusal(request, info)) is not None:
+                raise refusal
+            delete = partial(self._services.declarations.delete, self._row)
+            if is_conditional:  # Nothing may delay it after the check.
+                await delete(call)
+            else:
+                await self._services.delete_unbound(self._row, delete, call)
+        await self._services.spread()
+        return None if info is None else info.ready_messages
+
+    async def claim(self, call: Call) -> bool:
+        if not self._may_be_unwanted():
+            return True
+        # Declaring an exchange is no use of a queue that expires.
+        return await self._review(self._services.views.claim, call, renew=False) is not None
+
+    async def release(self) -> None:
+        if self._row.subscription_config.declared.auto_delete:
+            with suppress(RequestRefused):  # The next leader deletes the queue.
+                await self._review(self._services.views.release, BrokerCall(), renew=False)
+
+    async def _review(
+        self,
+        operation: PartitionOperation[CountQueueRequest, pb.QueueInfo],
+        call: Call,
+        *,
+        renew: bool,
+    ) -> pb.QueueInfo | None:
+        """Returns the counts, or None once no node routes to the deleted queue."""
+        services = self._services
+        is_known = services.router.catalog.counters.machine_version >= features.CLAIMS
+        if not (is_known and self._row.subscription_config.declared.auto_delete):
+            operation = services.views.count
+        request = CountQueueRequest(subscription_id=self._row.subscription_id, renew=renew)
+        if (counts := await self._ask(operation, request, call, Deadline.of(call))) is None:
+            await services.spread()
+            return None
+        return _with_counts(self._row, counts)
+
+    def _may_be_unwanted(self) -> bool:
+        config = effective_config(self._row.subscription_config)
+        return config.auto_delete or config.idle_expiry_ms > 0
+
+    async def _quiesce(self) -> None:
+        """Completes this node's settlements and gives back what it has leased ahead, so that a
+        count or a purge that follows is exact."""
+        await self._services.sources.quiesce(self._row.subscription_id)
+
+    async def _count_ready(self) -> int:
+        """Returns the number of ready messages for a consumer, which is a use of the queue."""
+        call = BrokerCall()
+        if (info := await self.count(call, Deadline.of(call), renew=True, is_poll=True)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {self.key}")
+        return info.ready_messages
+
+    async def _finish(self, call: Call, deadline: Deadline) -> pb.QueueInfo | None:
+        """Lets the queue's dead letters leave, and counts it for the last time."""
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                await self._quiesce()
+        except TimeoutError:
+            raise RequestRefused("NO_LEADER", "the queue's leader has not answered") from None
+        request = CountQueueRequest(subscription_id=self._row.subscription_id)
+        counts = await self._ask(self._services.views.finish, request, call, deadline)
+        return None if counts is None else _with_counts(self._row, counts)
+
+    async def _ask(
+        self, operation: PartitionOperation[Q, R], request: Q, call: Call, deadline: Deadline
+    ) -> list[R] | None:
+        """Returns the answer of each partition, or None if the queue has been deleted."""
+        router = self._services.router
+        await router.ensure_cluster_version(features.DECLARED_QUEUES)
+        if (topic := router.catalog.topic_by_id(self._row.topic_id)) is None:
+            return None
+        answers = []
+        for answer in await router.ask_all(topic.group_ids, operation, request, deadline):
+            if isinstance(answer, RequestRefused):
+                if answer.reason in _GONE:
+                    current = await self._services.declarations.current(self.key, call)
+                    if current is None or current.subscription_id != self._row.subscription_id:
+                        return None
+                raise answer
+            answers.append(answer)
+        return answers
+
+
+def _info_of(queue: NamedQueue) -> pb.QueueInfo:
+    subscription = queue.subscription_config
+    return pb.QueueInfo(
+        name=queue.name,
+        namespace=namespace_of(queue.key),
+        config=config_of(subscription),
+        policy=subscription.policy if subscription.HasField("policy") else None,
+        topic=queue.topic,
+        subscription=queue.subscription,
+    )
+
+
+def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
+    info = _info_of(queue)
+    info.MergeFrom(total_counts(partitions))
+    return info
+
+
+def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
+    """Returns only the counts of a queue, given those of its partitions or members."""
+    info = pb.QueueInfo()
+    info.ready_messages = sum(one.ready_messages for one in parts)
+    info.unacknowledged_messages = sum(one.unacknowledged_messages for one in parts)
+    if all(one.HasField("delayed_messages") for one in parts):  # Older leaders omit it.
+        info.delayed_messages = sum(one.delayed_messages for one in parts)
+    if withheld := sum(one.withheld_messages for one in parts):
+        most = max(parts, key=lambda one: one.withheld_messages)
+        info.withheld_messages = withheld
+        info.blocking_transaction_id = most.blocking_transaction_id
+    info.consumers = max(one.consumers for one in parts)
+    if all(one.HasField("activity") for one in parts):
+        for name in ("published", "delivered", "acknowledged"):
+            meter, shares = (
+                getattr(info.activity, name),
+                [getattr(p.activity, name) for p in parts],
+            )
+            meter.total = sum(share.total for share in shares)
+            meter.per_second = sum(share.per_second for share in shares)
+    return info
+
+
+def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
+    current = pb.QueueConfig()
+    current.CopyFrom(config_of(queue.subscription_config))
+    if not queue.subscription_config.HasField("declared"):
+        current.durable = asked.durable  # Its creator had no such choice.
+    refuse_other_config(queue.name, asked=asked, current=current)
+
+
+def _refuse_other_partitions(name: str, current: int, spec: QueueSpec) -> None:
+    if spec.topic_config.HasField("partitions") and spec.topic_config.partitions != current:
+        text = f"received {spec.topic_config.partitions} but current is {current}"
+        raise RequestRefused(
+            "ALREADY_EXISTS",
+            f"the topic of queue {name!r} exists with another number of partitions: {text}",
+            violations=[("partitions", text)],
+        )
+
+
+def _policy_change(
+    declared: NamedQueue, policy: pb.QueueConfig
+) -> Callable[[NamedQueue], QueueChange]:
+    def change(queue: NamedQueue) -> QueueChange:
+        if queue.subscription_id != declared.subscription_id:
+            raise RequestRefused("OPERATION_CONFLICT", "the queue was replaced", retriable=True)
+        if not queue.subscription_config.HasField("declared"):
+            raise bad_config("policy", "needs a queue that DeclareQueue has created")
+        if queue.partitions > 1:
+            refuse_lifetime(policy, "policy")
+        return QueueChange(
+            subscription_config=subscription_config_of(queue.subscription_config.declared, policy),
+            subscription_fields=("policy", "failed_attempts_max"),
+        )
+
+    return change

@@ -1,0 +1,207 @@
+"""Runs the operations on a named queue that need the leader of one of its partitions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from cluster import features
+from cluster.api import NotLeader
+from cluster.tasks import TaskGroup
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.delivery.queue.leader.lifetime import Usage, abandoned
+from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.log.produce.overflow import records_in
+from node.log.read.held_back import await_purge_end, held_back_records
+from node.messaging.queues.replicated.declarations import QueueDeclarations
+from node.partition import commands
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
+from node.store.replica.local import LocalReplica
+from node.store.replica.open_transactions import blocking_transaction
+from node.v1.consume_pb2 import CountQueueRequest
+from quorumq.v1 import queues_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+
+_CATCH_UP_S = 1.0
+_DEAD_LETTERS_S = 2.0  # A deletion waits this long for them.
+
+
+class BrokerCall:
+    """Is the Call of work that no client has asked for."""
+
+    def time_remaining(self) -> None:
+        return None
+
+    def client_host(self) -> str:
+        return ""
+
+    def may_list(self, topic: str | None, subscription: str | None = None) -> bool:
+        return True
+
+
+class QueueViews:
+    """Counts and purges queues, deletes abandoned ones, and guards full ones.
+
+    The `name` in a purge request is the id of the queue's subscription.
+    """
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        dispatchers: DispatcherRegistry,
+        declarations: QueueDeclarations,
+        dead_letters: DeadLetterRouter,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._dispatchers = dispatchers
+        self._declarations = declarations
+        self._dead_letters = dead_letters
+        self._tasks = tasks
+        self._deleting: set[str] = set()  # subscription ids
+        self.count = router.offer("queue.count", CountQueueRequest, pb.QueueInfo, self._count)
+        self.claim = router.offer("queue.claim", CountQueueRequest, pb.QueueInfo, self._claim)
+        self.release = router.offer("queue.unclaim", CountQueueRequest, pb.QueueInfo, self._release)
+        self.finish = router.offer("queue.finish", CountQueueRequest, pb.QueueInfo, self._finish)
+        self.purge = router.offer(
+            "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
+        )
+        dispatchers.on_abandoned = self._delete_soon
+
+    def admit(self, local: LocalReplica, append: commands.Append) -> bool:
+        """Is the node's AppendGate."""
+        verdict = self._dispatchers.admit(local, append)
+        if isinstance(verdict, bool):
+            return verdict
+        leader, overflow = verdict
+        rules = leader.settings().rules
+        assert rules is not None
+        is_kept = rules.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
+        # The refusal aborts a transaction, none of whose records may appear anywhere.
+        is_kept = is_kept and append.transaction is None
+        names = self._dead_letters.names_of(leader.queue.subscription_id) if is_kept else None
+        if names is not None and rules.dead_letter_exchange is not None:
+            self._dead_letters.submit(
+                *names,
+                records_in(append)[: overflow.refused],
+                pb.DEATH_REASON_MAXLEN,
+                exchange=rules.dead_letter_exchange,
+                routing_key=rules.dead_letter_routing_key,
+            )
+        raise overflow.refusal()
+
+    async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
+        """Returns the queue's leader once its counts are current. Raises RequestRefused."""
+        await local.group.read_index()
+        try:
+            _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
+        except RequestRefused as refused:
+            if refused.reason != "NO_LEADER":
+                raise
+            # The queue or the partition is new. AMQP has no error that a client would retry.
+            raise LeaderNotReady(refused.error.message) from None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CATCH_UP_S):
+                await leader.catch_up()
+        if not leader.lifetime.is_abandoned() and leader.lifetime.usage == Usage.UNUSED:
+            await _route_dead_letters(leader)
+        _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
+        if leader.lifetime.is_abandoned():
+            # The caller may want to declare the queue again, so it must be gone first.
+            await self._delete(local, leader)
+            if self._router.catalog.subscription_by_id(subscription_id) is not None:
+                raise NotLeader("leadership was lost before the queue was deleted")
+            raise abandoned()
+        return leader
+
+    async def _count(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        leader = await self._leader(local, request.subscription_id)
+        if request.is_poll:
+            local.note_pull(request.subscription_id)
+        if request.renew:
+            leader.lifetime.renew()
+            await leader.idle_mark.record_use()
+        return _counts(local, leader)
+
+    async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        leader = await self._leader(local, request.subscription_id)
+        leader.lifetime.claim()
+        if request.renew:
+            leader.lifetime.renew()
+            await leader.idle_mark.record_use()
+        return _counts(local, leader)
+
+    async def _release(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        (await self._leader(local, request.subscription_id)).lifetime.release()
+        return await self._count(local, request)
+
+    async def _finish(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        """Counts a queue that is about to be deleted. Delayed and held-back messages are ready."""
+        leader = await self._leader(local, request.subscription_id)
+        await _route_dead_letters(leader)
+        info = await self._count(local, request)
+        machine = local.store.machine
+        backlog = leader.queue.backlog_records(machine.stable_offset)
+        info.ready_messages = backlog + held_back_records(machine)
+        return info
+
+    async def _purge(
+        self, local: LocalReplica, request: pb.PurgeQueueRequest
+    ) -> pb.PurgeQueueResponse:
+        await self._router.ensure_machine_version(local, features.DECLARED_QUEUES)
+        end = await await_purge_end(local.store)
+        leader = await self._leader(local, request.name)
+        purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)
+        spared_below = leader.queue.next_id
+        reply = await propose(local, purge)
+        assert isinstance(reply, commands.QueueSought), f"{reply}"
+        leader.purged(spared_below)
+        return pb.PurgeQueueResponse(purged_messages=reply.passed_records)
+
+    def _delete_soon(self, local: LocalReplica, leader: QueueLeader) -> None:
+        subscription_id = leader.queue.subscription_id
+
+        async def delete() -> None:
+            try:
+                await self._delete(local, leader)
+            except (RequestRefused, NotLeader) as refused:  # The next tick tries again.
+                logger.info("the unused queue %s stays for now: %s", subscription_id, refused)
+            finally:
+                self._deleting.remove(subscription_id)
+
+        if subscription_id not in self._deleting:
+            self._deleting.add(subscription_id)
+            self._tasks.start(delete(), name=f"delete queue {subscription_id}")
+
+    async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
+        await _route_dead_letters(leader)
+        await local.group.read_index()  # The queue may be in use under a newer leader.
+        queue = self._declarations.directory.of_subscription(leader.queue.subscription_id)
+        if queue is not None and not leader.has_ended:
+            await self._declarations.delete(queue, BrokerCall())
+
+
+def _counts(local: LocalReplica, leader: QueueLeader) -> pb.QueueInfo:
+    blocking = blocking_transaction(local)
+    return pb.QueueInfo(
+        ready_messages=leader.scheduler.ready_records + leader.reserves.records,
+        unacknowledged_messages=leader.queue.leased_records - leader.reserves.records,
+        delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
+        consumers=leader.consumers.census.consumers,
+        activity=leader.activity.report(),
+        withheld_messages=blocking.withheld_records if blocking else None,
+        blocking_transaction_id=blocking.transaction_id if blocking else None,
+    )
+
+
+async def _route_dead_letters(leader: QueueLeader) -> None:
+    """Gives the present dead letters some time to leave, since they would go with the queue."""
+    below = leader.queue.next_dead_letter
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_DEAD_LETTERS_S):
+            await leader.dead_letters.until_moved(below)

@@ -1,0 +1,224 @@
+"""Finds, lists and declares named queues of both kinds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.messaging.queues.handle import QueueHandle
+from node.messaging.queues.refused_copies import RefusedCopies
+from node.messaging.queues.replicated.queue import ReplicatedQueue, ReplicatedServices
+from node.messaging.queues.spec import QueueSpec
+from node.messaging.queues.transient.directory import TransientTarget
+from node.messaging.queues.transient.inspection import TransientInspector
+from node.messaging.queues.transient.memory_queue import InMemoryQueue
+from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
+from node.messaging.queues.transient.queue import ExclusiveQueue
+from node.messaging.queues.transient.service import TransientQueues
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.model import namespace_of
+from quorumq.v1 import queues_pb2 as pb
+
+_DECLARATIONS_MAX = 5  # if other callers create or delete the queue meanwhile
+_LIST_COUNTS_S = 2.0
+
+
+class NamedQueues:
+    """Is the only class that tells the two kinds apart. Its methods raise RequestRefused.
+
+    A key is an escaped name with its namespace. An `owner` stands for the calling connection, if
+    its protocol has exclusive queues.
+    """
+
+    def __init__(
+        self,
+        catalog: TopicCatalog,
+        replicated: ReplicatedServices,
+        transient: TransientQueues,
+        inspector: TransientInspector,
+        refused: RefusedCopies,
+    ) -> None:
+        self.declarations = replicated.declarations
+        self.transient = transient
+        self._catalog = catalog
+        self._replicated = replicated
+        self._inspector = inspector
+        self._refused = refused
+
+    def known(self, key: str) -> QueueHandle | None:
+        """Returns the queue that this node's catalog has."""
+        if (row := self.declarations.directory.get(key)) is not None:
+            return ReplicatedQueue(row, self._replicated)
+        target = self.transient.directory.get(key)
+        return None if target is None else self._exclusive(target)
+
+    async def inspect(self, key: str, call: Call) -> QueueHandle | None:
+        """Returns a queue for an operator, which may belong to any connection."""
+        if self.transient.directory.get(key) is None:
+            await self.declarations.find(key, call, fresh=False)
+        return self.known(key)
+
+    async def find(
+        self, key: str, owner: QueueOwner | None, call: Call, *, fresh: bool = False
+    ) -> QueueHandle | None:
+        """Returns a queue for use, and raises QueueLocked if another connection has it.
+
+        It asks the controller only if `fresh` is set or this node does not know the queue.
+        """
+        if (queue := await self._owned(key, owner, call)) is not None:
+            return queue
+        if (row := await self.declarations.find(key, call, fresh=fresh)) is not None:
+            return ReplicatedQueue(row, self._replicated)
+        return await self._owned(key, owner, call)  # The miss has updated this node's catalog.
+
+    async def hold(
+        self, key: str, name: str, config: pb.QueueConfig, owner: QueueOwner, call: Call
+    ) -> ExclusiveQueue | None:
+        """Returns the owner's queue, which it creates if necessary, or None after a lost race."""
+        deadline = Deadline.of(call)
+        queue = await self.transient.lookup(key, owner, deadline)
+        if queue is None:
+            queue = await self.transient.create(key, name, config, owner, deadline)
+        return None if queue is None else self._exclusive(queue.target, queue)
+
+    def open_mailbox(self, owner: QueueOwner) -> ExclusiveQueue:
+        mailbox = self.transient.open_mailbox(owner)
+        return self._exclusive(mailbox.target, mailbox)
+
+    async def declare(
+        self,
+        key: str,
+        name: str,
+        spec: QueueSpec,
+        call: Call,
+        *,
+        owner: QueueOwner | None,
+        check: Callable[[QueueHandle], None],
+    ) -> pb.DeclareQueueResponse:
+        """Creates a queue unless it exists, which is exclusive if there is an `owner`.
+
+        `check` may refuse the queue before it is used. An equal declaration writes nothing.
+        """
+        for _ in range(_DECLARATIONS_MAX):
+            queue, is_new = None, False
+            if self.known(key) is not None:
+                # Only typed settings are confirmed by the leader, which reveals a deleted queue.
+                queue = await self.find(key, owner, call, fresh=spec.config is None)
+            if queue is None:
+                queue, is_new = await self._create(key, name, spec, call, owner), True
+            if queue is None:
+                continue
+            check(queue)
+            if owner is not None and not queue.is_exclusive:
+                if await queue.claim(call):
+                    raise QueueLocked(name)
+                continue
+            if is_new:  # This wait can be long, and must not count as the queue's idle time.
+                await self._replicated.spread()
+            if (info := await queue.confirm(spec, call)) is not None:
+                await self._replicated.spread()
+                return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
+        raise RequestRefused("OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True)
+
+    async def delete(
+        self,
+        key: str,
+        request: pb.DeleteQueueRequest,
+        call: Call,
+        *,
+        owner: QueueOwner | None,
+        check: Callable[[QueueHandle], None],
+    ) -> int | None:
+        """Returns the number of ready messages, or None if there was no such queue."""
+        if (queue := await self._owned(key, owner, call) if owner else None) is None:
+            await self.declarations.current(key, call)  # Unlike `find`, this needs no partition.
+            queue = None if request.force else await self._owned(key, owner, call)
+            queue = queue or self.known(key)
+        if queue is None:
+            return None
+        check(queue)
+        return await queue.delete(request, call)
+
+    async def list(self, namespace: str | None, call: Call) -> Sequence[QueueHandle]:
+        """Returns the queues of a namespace, or of all for None."""
+        rows = await self.declarations.list(namespace, call)
+        targets = self.transient.directory.all()
+        return [
+            *(ReplicatedQueue(row, self._replicated) for row in rows),
+            *(self._exclusive(t) for t in targets if namespace in (None, namespace_of(t.key))),
+        ]
+
+    async def describe_all(
+        self, queues: Sequence[QueueHandle], call: Call, *, with_counts: bool
+    ) -> Sequence[pb.QueueInfo]:
+        """Asks each node once about its exclusive queues, and leaves out counts that are late."""
+        replicated = [queue for queue in queues if isinstance(queue, ReplicatedQueue)]
+        deadline = Deadline(min(_LIST_COUNTS_S, Deadline.of(call).left_s()))
+        infos = [queue.settings() for queue in replicated]
+        if with_counts:
+            counted = await ask_all(replicated, lambda q: q.count(call, deadline, renew=False))
+            for place, answer in enumerate(counted):
+                if isinstance(answer, pb.QueueInfo):
+                    infos[place] = answer
+        exclusive = [queue for queue in queues if isinstance(queue, ExclusiveQueue)]
+        infos += await self._inspector.describe([queue.target for queue in exclusive])
+        await self.add_refusals([*replicated, *exclusive], infos, call)
+        return sorted(infos, key=lambda info: (info.namespace, info.name))
+
+    async def add_refusals(
+        self, queues: Sequence[QueueHandle], infos: Sequence[pb.QueueInfo], call: Call
+    ) -> None:
+        """Completes the description of each queue. It asks every node, so it is for operators."""
+        found = await self._refused.describe({q.storage_id for q in queues}, Deadline.of(call))
+        for queue, info in zip(queues, infos, strict=True):
+            if queue.storage_id in found:
+                info.MergeFrom(found[queue.storage_id])
+
+    async def review_exchange(self, namespace: str, name: str, call: Call) -> None:
+        """Completes the due deletions of queues that would take an auto-delete exchange with them.
+
+        A declaration would otherwise confirm an exchange that is about to disappear. The first
+        queue that survives ends the review, because its binding keeps the exchange.
+        """
+        with suppress(RequestRefused):  # A queue without a leader is not being deleted.
+            for key in self._queues_behind(namespace, name):
+                if (queue := self.known(key)) is not None and await queue.claim(call):
+                    return
+
+    def _queues_behind(self, namespace: str, name: str) -> Iterator[str]:
+        """Yields the keys of the queues that keep an exchange, until something else keeps it."""
+        pending, seen = [name], {name}
+        while pending:
+            exchange = self._catalog.exchange(namespace, pending.pop())
+            if exchange is None:
+                continue
+            if not exchange.is_auto_delete:
+                return
+            for binding in tuple(self._catalog.bindings_from(namespace, exchange.name).values()):
+                if binding.queue_key:
+                    yield binding.queue_key
+                elif binding.destination not in seen:
+                    seen.add(binding.destination)
+                    pending.append(binding.destination)
+
+    async def _create(
+        self, key: str, name: str, spec: QueueSpec, call: Call, owner: QueueOwner | None
+    ) -> QueueHandle | None:
+        """Returns None if another caller has taken the key."""
+        if owner is None:
+            return await self._replicated.create(key, name, spec, call)
+        assert spec.config is not None, "an exclusive queue has typed settings"
+        queue = await self.transient.create(key, name, spec.config, owner, Deadline.of(call))
+        return None if queue is None else self._exclusive(queue.target, queue)
+
+    async def _owned(self, key: str, owner: QueueOwner | None, call: Call) -> QueueHandle | None:
+        queue = await self.transient.lookup(key, owner, Deadline.of(call))
+        return None if queue is None else self._exclusive(queue.target, queue)
+
+    def _exclusive(
+        self, target: TransientTarget, owned: InMemoryQueue | None = None
+    ) -> ExclusiveQueue:
+        return ExclusiveQueue(target, owned, self.transient, self._inspector)

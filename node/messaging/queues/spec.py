@@ -1,0 +1,67 @@
+"""Describes the queue that a declaration or a change asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from node.base.records.ingest import BYTES_LIMIT
+from node.store.metadata.topics.queue_settings import check_config, subscription_config_of
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import StartPosition
+from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
+
+# Dead-letter exchanges use dedup ids. They repeat only the last 1,000 letters of a queue.
+_DEDUP_IDS_MAX = 20_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueSpec:
+    """Describes a queue to create. An existing topic or subscription keeps its settings."""
+
+    subscription_config: pb.SubscriptionConfig = field(default_factory=pb.SubscriptionConfig)
+    # These fields override the defaults of a queue's topic.
+    topic_config: pb.TopicConfig = field(default_factory=pb.TopicConfig)
+    attributes: Mapping[str, bytes] = field(default_factory=dict)  # by protocol
+    # By default the topic has the queue's name, and the subscription is called `queue`.
+    topic: str = ""
+    subscription: str = ""
+    # This full name is used instead if that topic keeps a backlog, as those of ActiveMQ clients do.
+    spare_topic: str = ""
+    # Where a new subscription begins in an existing topic. The default is its end.
+    start: StartPosition = field(default_factory=StartPosition)
+    # This replaces the policy of an existing queue.
+    policy: QueueConfig | None = None
+
+    @property
+    def config(self) -> QueueConfig | None:
+        """Returns the typed settings, or None if an adapter compares settings of its own."""
+        subscription = self.subscription_config
+        return subscription.declared if subscription.HasField("declared") else None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueChange:
+    """Describes a change. The `_fields` are update masks, as in AlterTopic."""
+
+    attributes: Mapping[str, bytes] = field(default_factory=dict)  # Other protocols keep theirs.
+    subscription_config: pb.SubscriptionConfig | None = None
+    subscription_fields: Sequence[str] = ()
+    # This is ignored unless the topic was created for the queue.
+    topic_config: pb.TopicConfig | None = None
+    topic_fields: Sequence[str] = ()
+
+
+def spec_of(request: DeclareQueueRequest) -> QueueSpec:
+    """Raises RequestRefused BAD_CONFIG."""
+    check_config(request.config, request.policy)
+    topic_config = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_count=_DEDUP_IDS_MAX)
+    if request.HasField("partitions"):
+        topic_config.partitions = request.partitions
+    if request.HasField("replication_factor"):
+        topic_config.replication_factor = request.replication_factor
+    return QueueSpec(
+        subscription_config=subscription_config_of(request.config, request.policy),
+        topic_config=topic_config,
+        policy=request.policy if request.HasField("policy") else None,
+    )

@@ -1,0 +1,211 @@
+"""Orders the ready messages of a transient queue, whether they are in memory or spilled."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from node.messaging.queues.transient.spill import SpillPage
+
+_STALE_MAX = 1_000
+
+
+@dataclass(slots=True, eq=False)
+class HeldMessage:
+    """Represents one message of a transient queue. It is also the receipt of its deliveries."""
+
+    data: bytes  # a serialized Record, unless the message is in a page
+    place: int  # Lower ones are delivered first.
+    body_bytes: int  # 0 unless the queue limits their sum
+    expires_at: float  # in the loop's time
+    page: SpillPage | None = None
+    index: int = 0  # among the page's entries
+    deliveries: int = 0
+    is_unsettled: bool = False
+    is_ready: bool = False
+
+    def __lt__(self, other: object) -> bool:
+        return False  # A heap can have a stale entry at the same place.
+
+    def has(self, place: int) -> bool:
+        return self.is_ready
+
+    def content_at(self, place: int) -> bytes | None:
+        return self.content()
+
+    def content(self) -> bytes | None:
+        """Returns the serialized record, or None if its page has to be loaded first."""
+        if (page := self.page) is None:
+            return self.data
+        return None if page.entries is None else page.entries[self.index][0]
+
+
+@dataclass(slots=True, eq=False)
+class SpilledRun:
+    """Stands for undelivered messages that have consecutive places and entries in one page, so
+    that a spilled message takes no memory of its own."""
+
+    page: SpillPage
+    index: int
+    place: int
+    count: int = 0
+    body_bytes: int = 0
+
+    def __lt__(self, other: object) -> bool:
+        return False
+
+    def has(self, place: int) -> bool:
+        return place < self.place + self.count
+
+    def content_at(self, place: int) -> bytes | None:
+        entries = self.page.entries
+        return None if entries is None else entries[self.index + place - self.place][0]
+
+
+ReadyEntry = HeldMessage | SpilledRun
+
+
+class ReadySpan(NamedTuple):
+    """Describes a `HeldMessage` or a `SpilledRun` at one moment."""
+
+    place: int
+    length: int
+    data: bytes
+    page: SpillPage | None
+    first_index: int
+    deliveries: int
+
+
+class ReadyMessages:
+    """Keeps messages by priority and arrival, so that a requeued one returns to its place.
+
+    A message that is removed from the middle leaves a stale entry in the heap. `on_push` is called
+    with a place and its entry when a message becomes ready or moves to another entry.
+    """
+
+    __slots__ = ("_arrivals", "_count", "_heap", "_last_runs", "_stale", "body_bytes", "on_push")
+
+    def __init__(self) -> None:
+        self.body_bytes = self._count = self._stale = 0
+        self.on_push: Callable[[int, ReadyEntry], None] | None = None
+        self._heap: list[tuple[int, HeldMessage | SpilledRun]] = []
+        self._arrivals: dict[int, int] = {}  # by priority
+        self._last_runs: dict[int, SpilledRun] = {}  # by priority
+
+    def __len__(self) -> int:
+        return self._count
+
+    @property
+    def entry_count(self) -> int:
+        return len(self._heap)
+
+    def entries(self) -> list[tuple[int, ReadyEntry]]:
+        """Returns a copy of the heap."""
+        return self._heap.copy()
+
+    def spans(self) -> list[ReadySpan]:
+        """Returns the messages in their order, in a form that later deliveries do not change."""
+        return [
+            ReadySpan(one.place, 1, one.data, one.page, one.index, one.deliveries)
+            if isinstance(one, HeldMessage)
+            else ReadySpan(one.place, one.count, b"", one.page, one.index, 0)
+            for one in sorted(self._live(), key=lambda one: one.place)
+        ]
+
+    def next_place(self, priority: int) -> int:
+        arrivals = self._arrivals[priority] = self._arrivals.get(priority, 0) + 1
+        return arrivals - (priority << 52)
+
+    def head(self) -> HeldMessage | SpilledRun | None:
+        """Returns a run only if its page has to be loaded first."""
+        while self._heap and not self._heap[0][1].has(self._heap[0][0]):
+            heapq.heappop(self._heap)
+        if not self._heap:
+            return None
+        head = self._heap[0][1]
+        if isinstance(head, HeldMessage) or (entries := head.page.entries) is None:
+            return head
+        _, body_bytes, expires_at = entries[head.index]
+        message = HeldMessage(b"", head.place, body_bytes, expires_at, head.page, head.index)
+        message.is_ready = True
+        self._heap[0] = message.place, message
+        head.index += 1
+        head.place += 1
+        head.count -= 1
+        head.body_bytes -= body_bytes
+        if head.count:
+            heapq.heappush(self._heap, (head.place, head))
+        if self.on_push is not None:
+            self.on_push(message.place, message)
+        return message
+
+    def split(self, run: SpilledRun, place: int) -> HeldMessage:
+        """Gives one message of a loaded run its own entry, and those behind it another run."""
+        assert run.page.entries is not None
+        index, end = run.index + place - run.place, run.index + run.count
+        _, body_bytes, expires_at = run.page.entries[index]
+        message = HeldMessage(b"", place, body_bytes, expires_at, run.page, index, is_ready=True)
+        rest = SpilledRun(run.page, index + 1, place + 1, end - index - 1)
+        if run.body_bytes:
+            rest.body_bytes = sum(entry[1] for entry in run.page.entries[index + 1 : end])
+        run.count = place - run.place
+        run.body_bytes -= body_bytes + rest.body_bytes
+        parts: list[ReadyEntry] = [message, rest] if rest.count else [message]
+        for part in parts:
+            heapq.heappush(self._heap, (part.place, part))
+            if self.on_push is not None:
+                self.on_push(part.place, part)
+        return message
+
+    def remove(self, message: HeldMessage) -> None:
+        """Removes a ready message, wherever it is."""
+        message.is_ready = False
+        self._count -= 1
+        self.body_bytes -= message.body_bytes
+        self._stale += 1
+        if 2 * self._stale > len(self._heap) + _STALE_MAX:
+            self._heap, self._stale = sorted((one.place, one) for one in self._live()), 0
+
+    def push(self, message: HeldMessage) -> None:
+        self._count += 1
+        self.body_bytes += message.body_bytes
+        message.is_ready = True
+        heapq.heappush(self._heap, (message.place, message))
+        if self.on_push is not None:
+            self.on_push(message.place, message)
+
+    def push_spilled(self, message: HeldMessage, page: SpillPage) -> None:
+        """Adds a new message, which is the last entry of its page, without keeping the object."""
+        run = self._last_runs.get(page.priority)
+        if run is None or run.page is not page or not 0 < run.count == message.place - run.place:
+            run = self._last_runs[page.priority] = SpilledRun(page, message.index, message.place)
+            heapq.heappush(self._heap, (run.place, run))
+        run.count += 1
+        run.body_bytes += message.body_bytes
+        self._count += 1
+        self.body_bytes += message.body_bytes
+        if self.on_push is not None:
+            self.on_push(message.place, run)
+
+    def pop(self) -> None:
+        """Removes what `head` has returned."""
+        _, head = heapq.heappop(self._heap)
+        if isinstance(head, HeldMessage):
+            head.is_ready = False
+            self._count -= 1
+        else:
+            self._count -= head.count
+        self.body_bytes -= head.body_bytes
+
+    def clear(self) -> list[HeldMessage | SpilledRun]:
+        removed = self._live()
+        for one in removed:
+            if isinstance(one, HeldMessage):
+                one.is_ready = False
+        self._heap, self._last_runs, self.body_bytes, self._count = [], {}, 0, 0
+        return removed
+
+    def _live(self) -> list[ReadyEntry]:
+        return list(dict.fromkeys(one for place, one in self._heap if one.has(place)))

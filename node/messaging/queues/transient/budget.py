@@ -1,0 +1,47 @@
+"""Bounds the memory that transient queues use."""
+
+from __future__ import annotations
+
+from node.base.counters import NodeCounters
+from node.delivery.queue.scheduling.budget import WorkBudget
+
+NODE_BYTES_MAX = 128 << 20
+QUEUE_BYTES_MAX = 32 << 20
+# This approximates the Python objects that hold one message.
+MESSAGE_OVERHEAD_BYTES = 256
+
+_SMALL_QUEUE_BYTES = 64 << 10
+
+
+class TransientBudget:
+    """Counts the bytes of all transient queues of a node, unacknowledged messages included.
+
+    The last quarter is reserved for nearly empty queues, so that a few stalled consumers cannot
+    make all others spill.
+    """
+
+    def __init__(
+        self,
+        counters: NodeCounters,
+        *,
+        node_bytes_max: int = NODE_BYTES_MAX,
+        queue_bytes_max: int = QUEUE_BYTES_MAX,
+    ) -> None:
+        self.work = WorkBudget()  # for the searches of selectors and message groups
+        self._counters = counters
+        self._node_bytes_max = node_bytes_max
+        self._queue_bytes_max = queue_bytes_max
+
+    def fits(self, size: int, queue_bytes: int) -> bool:
+        """Returns whether a queue that holds `queue_bytes` may take `size` more."""
+        reserve = 0 if queue_bytes < _SMALL_QUEUE_BYTES else self._node_bytes_max // 4
+        return (
+            queue_bytes + size <= self._queue_bytes_max
+            and self._counters.transient_bytes_now + size + reserve <= self._node_bytes_max
+        )
+
+    def charge(self, size: int) -> None:
+        self._counters.transient_bytes_now += size
+
+    def release(self, size: int) -> None:
+        self._counters.transient_bytes_now -= size

@@ -1,0 +1,113 @@
+"""Describes, purges and deletes the exclusive queues of the cluster, by asking their nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from cluster import features
+from cluster.api import Cluster, PeerError, peer_method
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.messaging.queues.handle import deletion_refusal
+from node.messaging.queues.transient.directory import TransientTarget
+from node.messaging.queues.transient.memory_queue import InMemoryQueue
+from node.messaging.queues.transient.service import TransientQueues
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import namespace_of
+from node.v1 import transient_pb2 as pb
+from quorumq.v1.queues_pb2 import DeleteQueueRequest, QueueInfo
+
+_DESCRIBE = peer_method(
+    "transient.describe", pb.TransientDescribeRequest, pb.TransientDescribeResponse
+)
+_DISCARD = peer_method("transient.discard", pb.TransientDiscardRequest, pb.TransientDiscardResponse)
+_ANSWER_S = 1.0
+
+
+class TransientInspector:
+    def __init__(self, cluster: Cluster, router: PartitionRouter, queues: TransientQueues) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._queues = queues
+        cluster.calls.serve(_DESCRIBE, self._serve)
+        cluster.calls.serve(_DISCARD, self._serve_discard)
+
+    async def describe(self, targets: Sequence[TransientTarget]) -> list[QueueInfo]:
+        """Leaves out the settings and counts of a queue whose node does not answer soon."""
+        infos = {
+            target.token: QueueInfo(
+                name=target.name,
+                namespace=namespace_of(target.key),
+                exclusive_node_id=self._router.catalog.machine_of(target.node_id),
+            )
+            for target in targets
+        }
+
+        async def ask(node_id: int) -> None:
+            tokens = [target.token for target in targets if target.node_id == node_id]
+            with suppress(PeerError):
+                for held in (await self._ask(node_id, tokens)).queues:
+                    infos[held.token].MergeFrom(held.queue)
+
+        await ask_all(sorted({target.node_id for target in targets}), ask)
+        return [infos[target.token] for target in targets]
+
+    async def discard(
+        self, target: TransientTarget, deletion: DeleteQueueRequest | None, deadline: Deadline
+    ) -> QueueInfo | None:
+        """Purges a queue, or deletes it if its counts meet the conditions of `deletion`.
+
+        Returns the counts just before, or None if the queue has ended. Raises RequestRefused.
+        """
+        request = pb.TransientDiscardRequest(token=target.token, delete=deletion)
+        if target.node_id == self._cluster.node_id:
+            response = await self._serve_discard(request)
+        else:
+            await self._router.ensure_cluster_version(features.REMOTE_DISCARD)
+            try:
+                response = await self._cluster.calls.ask(
+                    target.node_id, _DISCARD, request, timeout_s=deadline.left_s()
+                )
+            except PeerError as error:
+                text = f"node {target.node_id}, which holds queue {target.name}, has not answered"
+                raise RequestRefused("OUTCOME_UNKNOWN", text) from error
+        return response.queue if response.HasField("queue") else None
+
+    async def _serve_discard(
+        self, request: pb.TransientDiscardRequest
+    ) -> pb.TransientDiscardResponse:
+        if (queue := self._queues.held(request.token)) is None:
+            return pb.TransientDiscardResponse()
+        before = _state_of(queue)
+        if not request.HasField("delete"):
+            queue.purge()
+        elif deletion_refusal(request.delete, before) is None:
+            queue.close()
+            await queue.flush()
+        return pb.TransientDiscardResponse(queue=before)
+
+    async def _ask(self, node_id: int, tokens: list[bytes]) -> pb.TransientDescribeResponse:
+        request = pb.TransientDescribeRequest(tokens=tokens)
+        if node_id == self._cluster.node_id:
+            return await self._serve(request)
+        return await self._cluster.calls.ask(node_id, _DESCRIBE, request, timeout_s=_ANSWER_S)
+
+    async def _serve(self, request: pb.TransientDescribeRequest) -> pb.TransientDescribeResponse:
+        response = pb.TransientDescribeResponse()
+        for token in request.tokens:
+            if (queue := self._queues.held(token)) is not None:
+                response.queues.add(token=token, queue=_state_of(queue))
+        return response
+
+
+def _state_of(queue: InMemoryQueue) -> QueueInfo:
+    """Returns only the settings and the counts."""
+    return QueueInfo(
+        config=queue.config,
+        ready_messages=queue.message_count,
+        delayed_messages=queue.delayed_count,
+        unacknowledged_messages=queue.unsettled_count,
+        consumers=queue.consumer_count,
+    )

@@ -1,0 +1,589 @@
+"""Implements a queue in the memory of the node that serves its consumers, with overflow to disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from math import inf
+from typing import NamedTuple, Protocol
+
+from node.base.counters import NodeCounters
+from node.base.filters.records import record_predicate
+from node.base.rpc.errors import RequestRefused
+from node.delivery.push.rotation import ReceiverRotation
+from node.delivery.push.source import (
+    NO_OPTIONS,
+    ConsumerConflict,
+    ConsumerOptions,
+    Disposition,
+    PushReceiver,
+    SourcedMessage,
+)
+from node.messaging.queues.transient.backlog import HeldMessage, ReadyMessages, SpilledRun
+from node.messaging.queues.transient.budget import (
+    MESSAGE_OVERHEAD_BYTES,
+    QUEUE_BYTES_MAX,
+    TransientBudget,
+)
+from node.messaging.queues.transient.delayed import DelayedMessages
+from node.messaging.queues.transient.directory import TransientTarget
+from node.messaging.queues.transient.spill import SpillAccount, SpillPage, SpillStore
+from node.messaging.queues.transient.targeted import TargetedConsumers
+from quorumq.v1 import queues_pb2 as pb
+from quorumq.v1.records_pb2 import Record
+
+_REJECTING = (pb.QUEUE_OVERFLOW_REJECT_PUBLISH, pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX)
+# More are dropped in the next turn of the loop.
+_DROPS_PER_TURN = 2_000
+# The head of a queue does not advance while this many of its dead letters wait.
+DEAD_LETTERS_MAX = 10_000
+_DEAD_LETTER_PAUSE_S = 0.02
+_BROWSED_PER_TURN = 200
+
+
+class InMemoryQueueHost(Protocol):
+    """Describes what a queue needs from its node."""
+
+    budget: TransientBudget
+    spill: SpillStore
+    counters: NodeCounters
+
+    @property
+    def has_dead_letter_room(self) -> bool:
+        """Returns whether `dead_letter` can take a message of any size."""
+
+    def dead_letter(self, queue: InMemoryQueue, record: Record, reason: pb.DeathReason) -> None:
+        """Takes a message for the queue's dead-letter exchange, and calls no queue meanwhile."""
+
+    def queue_closed(self, queue: InMemoryQueue) -> None:
+        """Learns that a queue has ended."""
+
+    async def await_removals(self) -> None:
+        """Waits briefly until no node routes to the queues that have ended."""
+
+
+class Reservation(NamedTuple):
+    """Describes the room that one message of an open transaction will take."""
+
+    length: int
+    body_bytes: int
+    size: int
+
+
+class InMemoryQueue:
+    """Implements `MessageSource`, and delivers synchronously whenever a consumer has room.
+
+    Messages expire only at the head of the queue, so the counts include expired ones behind it.
+    Messages beyond the queue's share of memory are spilled, and stay in their pages until they
+    are acknowledged. Whatever needs a page that is only on disk continues in `_resume`.
+    """
+
+    def __init__(
+        self, target: TransientTarget, config: pb.QueueConfig, host: InMemoryQueueHost
+    ) -> None:
+        self.target = target
+        self.name = target.name
+        self.key = target.key
+        self.config = config
+        self.is_closed = False
+        self.used_bytes = 0
+        self.unsettled_count = 0
+        self._host = host
+        self._loop = asyncio.get_running_loop()
+        self._ready = ReadyMessages()
+        self._delayed = DelayedMessages(self._put_due)
+        self._spilled = SpillAccount(target.name)
+        self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason]] = deque()
+        self._resumed = asyncio.Event()
+        self._is_resume_due = False
+        self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
+        # Once there is one, it serves all consumers, and `_consumers` wakes none.
+        self._targeted: TargetedConsumers | None = None
+        self._is_wanted = record_predicate("", config.selector)
+        self._has_exclusive_consumer = False
+        self._ttl_ms = config.message_ttl_ms if config.HasField("message_ttl_ms") else inf
+        self._length_max = config.length_max if config.HasField("length_max") else inf
+        self._bytes_max = config.length_bytes_max if config.HasField("length_bytes_max") else inf
+        self._rejects_overflow = config.overflow in _REJECTING
+        self._reserved_length = self._reserved_body_bytes = self._reserved_size = 0
+        self._expiry: asyncio.TimerHandle | None = None
+        self._expiry_at = inf
+        self._idle: asyncio.TimerHandle | None = None
+
+    @property
+    def message_count(self) -> int:
+        return len(self._ready)
+
+    @property
+    def delayed_count(self) -> int:
+        return len(self._delayed)
+
+    @property
+    def consumer_count(self) -> int:
+        return len(self._consumers)
+
+    @property
+    def is_spilling(self) -> bool:
+        return bool(self._spilled.pages)
+
+    def reserve(self, data: bytes, *, is_alone: bool) -> Reservation | RequestRefused:
+        """Makes room for a message of an open transaction, or returns why there is none.
+
+        `is_alone` means that no other transaction has a reservation in this queue.
+        """
+        record, host = Record.FromString(data), self._host
+        if self._is_wanted is not None and not self._is_wanted(record):
+            return Reservation(0, 0, 0)
+        size, refused = len(data) + MESSAGE_OVERHEAD_BYTES, None
+        body_bytes = 0 if self._bytes_max == inf else len(record.value)
+        if self._rejects_overflow and self._is_full(body_bytes):
+            # As in `put`, messages that go straight to a consumer do not count.
+            is_awaited = is_alone and not self._ready and self._consumers.room(1, 1)
+            refused = None if is_awaited else self._full()
+        total = self._reserved_size + size
+        if refused is None and not host.budget.fits(total, self.used_bytes):
+            is_delayed = record.delay_ms > 0
+            refused = self._no_memory() if is_delayed else host.spill.refusal(self._spilled, total)
+        if refused is not None:
+            host.counters.transient_refused_messages += 1
+            return refused
+        self._reserved_length += 1
+        self._reserved_body_bytes += body_bytes
+        self._reserved_size += size
+        return Reservation(1, body_bytes, size)
+
+    def unreserve(self, reservation: Reservation) -> None:
+        self._reserved_length -= reservation.length
+        self._reserved_body_bytes -= reservation.body_bytes
+        self._reserved_size -= reservation.size
+
+    def put(self, data: bytes, *, is_committed: bool = False) -> RequestRefused | None:
+        """Enqueues a serialized record, or returns why the queue refuses it.
+
+        A committed message has had a reservation, and is accepted even if its room is gone.
+        """
+        now, record = self._loop.time(), Record.FromString(data)
+        if self._is_wanted is not None and not self._is_wanted(record):
+            return None
+        if record.delay_ms > 0:
+            return self._delay(data, now + record.delay_ms / 1000, is_committed)
+        body_bytes = 0 if self._bytes_max == inf else len(record.value)
+        receiver = None
+        # A message that goes straight to a consumer never counts towards the length.
+        is_over = self._rejects_overflow and not is_committed and self._is_full(body_bytes)
+        if is_over and (self._ready or (receiver := self._consumers.next()) is None):
+            return self._refuse_overflow(record)
+        # A record cannot have a TTL of 0, so 1 stands for it.
+        ttl_ms = 0 if record.ttl_ms == 1 else min(self._ttl_ms, record.ttl_ms or inf)
+        priority = min(record.priority, self.config.priority_max)
+        message = HeldMessage(
+            data, self._ready.next_place(priority), body_bytes, now + ttl_ms / 1000
+        )
+        size = len(data) + MESSAGE_OVERHEAD_BYTES
+        if self._host.budget.fits(size, self.used_bytes) or (
+            is_committed and self._host.spill.refusal(self._spilled, size) is not None
+        ):
+            self._charge(size)
+        elif (refused := self._spill(message, priority)) is not None:
+            self._host.counters.transient_refused_messages += 1
+            return refused
+        self._host.counters.transient_enqueued_messages += 1
+        if receiver is not None:
+            receiver.deliver(self._lease(message, data, is_auto_ack=receiver.is_auto_ack))
+            return None
+        if message.page is None:
+            self._ready.push(message)
+        else:
+            self._ready.push_spilled(message, message.page)
+        self._advance(now)
+        return None
+
+    def purge(self) -> int:
+        """Discards the ready messages, and returns their number."""
+        count = len(self._ready)
+        for removed in self._ready.clear():
+            self._forget(removed)
+        if self._targeted is not None:
+            self._targeted.restart()
+        return count
+
+    def touch(self) -> None:
+        """Restarts the time after which the queue is deleted if it has no consumer."""
+        if self._idle is not None:
+            self._idle.cancel()
+            self._idle = None
+        if self.config.idle_expiry_ms and not self._consumers and not self.is_closed:
+            self._idle = self._loop.call_later(self.config.idle_expiry_ms / 1000, self.close)
+
+    def close(self) -> None:
+        """Ends the queue with all its messages, and cancels its consumers."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        for timer in (self._idle, self._expiry):
+            if timer is not None:
+                timer.cancel()
+        self._ready.clear()
+        self._targeted = self._ready.on_push = None
+        self._delayed.clear()
+        self.unsettled_count = 0
+        self._resume()
+        self._host.queue_closed(self)
+        for receiver in self._consumers:
+            self._consumers.remove(receiver)
+            receiver.cancelled(self._deleted())
+
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        if self.is_closed:
+            raise self._deleted()
+        if self._consumers and (is_exclusive or self._has_exclusive_consumer):
+            raise ConsumerConflict
+        self._has_exclusive_consumer = is_exclusive
+        if self._targeted is None and (options != NO_OPTIONS or self.config.message_groups):
+            self._targeted = self._begin_targeting()
+        if self._targeted is not None:
+            self._targeted.add(receiver, options)
+        self._consumers.add(receiver)
+        self.touch()
+
+    def _begin_targeting(self) -> TargetedConsumers:
+        targeted = TargetedConsumers(
+            self._ready,
+            self._load,
+            self._host.budget.work,
+            has_groups=self.config.message_groups,
+            is_single_active=self.config.single_active_consumer,
+        )
+        awake = self._consumers.put_to_sleep()
+        for receiver in self._consumers:
+            targeted.add(receiver, NO_OPTIONS)
+            if receiver in awake:
+                targeted.wake(receiver)
+        return targeted
+
+    def detach(self, receiver: PushReceiver) -> None:
+        if receiver not in self._consumers:
+            return
+        self._consumers.remove(receiver)
+        if self._targeted is not None:
+            self._targeted.remove(receiver)
+        if self._consumers:
+            self._advance(self._loop.time())
+        elif self.config.auto_delete:
+            self.close()
+        else:
+            self.touch()
+
+    def wake(self, receiver: PushReceiver) -> None:
+        (self._targeted or self._consumers).wake(receiver)
+        if self._ready:
+            self._advance(self._loop.time())
+
+    async def take(self) -> tuple[SourcedMessage | None, int]:
+        self.touch()
+        while not self.is_closed:
+            now = self._loop.time()
+            if (message := self._take_head(now)) is not None or not self._ready:
+                self._advance(now)
+                return message, len(self._ready)
+            self._resumed.clear()
+            await self._resumed.wait()
+        raise self._deleted()
+
+    async def browse(self) -> AsyncIterator[SourcedMessage]:
+        """Yields the messages that are ready now, and leaves them in the queue. Their receipts are
+        their places. It may skip those that are consumed meanwhile."""
+        seen = 0
+        for span in self._ready.spans():
+            for step in range(span.length):
+                if (seen := seen + 1) % _BROWSED_PER_TURN == 0:
+                    await asyncio.sleep(0)
+                data, page = span.data, span.page
+                if page is not None:
+                    while page.entries is None and page.live and not page.is_lost:
+                        self._resumed.clear()
+                        self._load(page)
+                        await self._resumed.wait()
+                    if page.entries is None:
+                        break
+                    data = page.entries[span.first_index + step][0]
+                place = 0, abs(span.place + step)
+                yield SourcedMessage(Record.FromString(data), span.deliveries + 1, place)
+
+    async def count_ready(self) -> int:
+        return len(self._ready)
+
+    def place_of(self, receipt: HeldMessage) -> tuple[int, int]:
+        return 0, abs(receipt.place)
+
+    def settle(
+        self,
+        receipts: Sequence[HeldMessage],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        """Keeps no reason, and never loses a settlement."""
+        if self.is_closed:
+            return
+        config = self.config
+        for message in receipts:
+            if not message.is_unsettled:
+                continue
+            message.is_unsettled = False
+            self.unsettled_count -= 1
+            if self._targeted is not None:
+                self._targeted.settled(message)
+            if disposition is Disposition.ACKNOWLEDGE:
+                self._forget(message)
+            elif disposition is Disposition.REJECT:
+                self._drop(message, pb.DEATH_REASON_REJECTED)
+            elif disposition is Disposition.RETURN:
+                message.deliveries -= 1
+                self._ready.push(message)
+            elif config.HasField("delivery_limit") and message.deliveries > config.delivery_limit:
+                self._drop(message, pb.DEATH_REASON_DELIVERY_LIMIT)
+            else:
+                self._ready.push(message)
+        if disposition in (Disposition.REQUEUE, Disposition.RETURN) or self._targeted is not None:
+            self._advance(self._loop.time())
+
+    def enlist(
+        self, receipts: Sequence[HeldMessage], disposition: Disposition
+    ) -> AbstractContextManager[None]:
+        """Takes no part in the transaction, whose caller settles these after the commit."""
+        return nullcontext()
+
+    async def quiesce(self) -> None:
+        """Has nothing to do, because nothing is leased ahead."""
+
+    async def flush(self) -> None:
+        if self.is_closed and not self.target.is_mailbox:
+            await self._host.await_removals()
+
+    def _charge(self, size: int) -> None:
+        self._host.budget.charge(size)
+        self.used_bytes += size
+
+    def _delay(self, data: bytes, due_at: float, is_committed: bool) -> RequestRefused | None:
+        size = len(data) + MESSAGE_OVERHEAD_BYTES
+        if not (is_committed or self._host.budget.fits(size, self.used_bytes)):
+            self._host.counters.transient_refused_messages += 1
+            return self._no_memory()
+        self._charge(size)
+        self._delayed.add(data, due_at, is_committed)
+        return None
+
+    def _no_memory(self) -> RequestRefused:
+        text = f"queue {self.name} has no memory for another delayed message"
+        return RequestRefused("QUOTA", text, limit=("transient_delayed_bytes", QUEUE_BYTES_MAX))
+
+    def _put_due(self, data: bytes, is_committed: bool) -> None:
+        """Enqueues a delayed message as if it arrived now, so the queue may still refuse it."""
+        size = len(data) + MESSAGE_OVERHEAD_BYTES
+        self.used_bytes -= size
+        self._host.budget.release(size)
+        record = Record.FromString(data)
+        if record.ttl_ms:
+            record.ttl_ms = max(1, record.ttl_ms - record.delay_ms)
+        record.ClearField("due")
+        self.put(record.SerializeToString(), is_committed=is_committed)
+
+    def _spill(self, message: HeldMessage, priority: int) -> RequestRefused | None:
+        entry = message.data, message.body_bytes, message.expires_at
+        page = self._host.spill.append(self._spilled, priority, entry)
+        if isinstance(page, RequestRefused):
+            return page
+        assert page.entries is not None
+        message.data, message.page, message.index = b"", page, len(page.entries) - 1
+        return None
+
+    def _advance(self, now: float) -> None:
+        """Delivers or drops messages from the head, until the head has to wait."""
+        ready, drops = self._ready, 0
+        if self._targeted is not None:
+            self._deliver_targeted(self._targeted, now)
+        while (head := self._head()) is not None:
+            # A message with a TTL of 0 expires at `now`, and still goes to a waiting consumer.
+            if head.expires_at >= now and (receiver := self._consumers.next()) is not None:
+                if (data := head.data or self._content(head)) is None:
+                    return
+                ready.pop()
+                receiver.deliver(self._lease(head, data, is_auto_ack=receiver.is_auto_ack))
+                continue
+            if head.expires_at <= now:
+                reason = pb.DEATH_REASON_EXPIRED
+            elif not self._rejects_overflow and self._is_over(0, 0):
+                reason = pb.DEATH_REASON_MAXLEN
+            else:
+                if head.expires_at < self._expiry_at:
+                    self._schedule_expiry(head.expires_at)
+                return
+            if (drops := drops + 1) > _DROPS_PER_TURN:
+                self._resume_after(0)
+                return
+            ready.pop()
+            self._drop(head, reason)
+
+    def _deliver_targeted(self, targeted: TargetedConsumers, now: float) -> None:
+        while len(self._dead_letters) < DEAD_LETTERS_MAX and (found := targeted.next()):
+            receiver, message, record = found
+            data = message.content()
+            assert data is not None
+            self._ready.remove(message)
+            if message.expires_at < now:
+                self._drop(message, pb.DEATH_REASON_EXPIRED)
+            else:
+                targeted.delivered(receiver, message, record)
+                receiver.deliver(self._lease(message, data, is_auto_ack=receiver.is_auto_ack))
+        if targeted.is_out_of_time:
+            self._host.budget.work.defer(self._resume)
+
+    def _take_head(self, now: float) -> SourcedMessage | None:
+        """Returns None if the queue is empty, or if `_resume` will be called."""
+        for _ in range(_DROPS_PER_TURN):
+            if (head := self._head()) is None:
+                return None
+            if head.expires_at > now:
+                if (data := self._content(head)) is None:
+                    return None
+                self._ready.pop()
+                return self._lease(head, data, is_auto_ack=False)
+            self._ready.pop()
+            self._drop(head, pb.DEATH_REASON_EXPIRED)
+        self._resume_after(0)
+        return None
+
+    def _head(self) -> HeldMessage | None:
+        """Returns None if the queue is empty, or if `_resume` will be called."""
+        ready = self._ready
+        if len(self._dead_letters) >= DEAD_LETTERS_MAX:
+            return None
+        while (head := ready.head()) is not None and head.page is not None and head.page.is_lost:
+            before = len(ready)
+            ready.pop()
+            self._host.counters.transient_unreadable_messages += before - len(ready)
+            self._forget(head)
+        if isinstance(head, SpilledRun):
+            self._load(head.page)
+            return None
+        return head
+
+    def _content(self, message: HeldMessage) -> bytes | None:
+        """Returns None after asking for the message's page."""
+        if (data := message.content()) is None and message.page is not None:
+            self._load(message.page)
+        return data
+
+    def _load(self, page: SpillPage) -> None:
+        self._host.spill.load(page, self._resume)
+
+    def _resume_after(self, delay_s: float) -> None:
+        def resume() -> None:
+            self._is_resume_due = False
+            self._resume()
+
+        if not self._is_resume_due:
+            self._is_resume_due = True
+            self._loop.call_later(delay_s, resume)
+
+    def _resume(self) -> None:
+        """Continues what has been waiting. A closed queue still sends its dead letters."""
+        self._send_dead_letters()
+        if not self.is_closed:
+            self._advance(self._loop.time())
+        elif not self._dead_letters:
+            self._host.budget.release(self.used_bytes)
+            self.used_bytes = 0
+            self._host.spill.release_all(self._spilled)
+        self._resumed.set()
+
+    def _schedule_expiry(self, at: float) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry, self._expiry_at = self._loop.call_at(at, self._expire), at
+
+    def _expire(self) -> None:
+        # A timer may run slightly before its time.
+        now = max(self._loop.time(), self._expiry_at)
+        self._expiry, self._expiry_at = None, inf
+        self._advance(now)
+
+    def _is_over(self, count: int, body_bytes: int) -> bool:
+        return (
+            len(self._ready) + count > self._length_max
+            or self._ready.body_bytes + body_bytes > self._bytes_max
+        )
+
+    def _is_full(self, body_bytes: int) -> bool:
+        """Returns whether another message exceeds the limits, together with the reserved ones."""
+        return self._is_over(self._reserved_length + 1, self._reserved_body_bytes + body_bytes)
+
+    def _refuse_overflow(self, record: Record) -> RequestRefused:
+        self._host.counters.transient_refused_messages += 1
+        if self.config.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX:
+            self._host.counters.transient_dropped_messages += 1
+            if self.config.HasField("dead_letter_exchange"):
+                self._host.dead_letter(self, record, pb.DEATH_REASON_MAXLEN)
+        return self._full()
+
+    def _full(self) -> RequestRefused:
+        text = f"queue {self.name} has reached its maximum length"
+        return RequestRefused("QUOTA", text, limit=("queue_refused_records", 1))
+
+    def _lease(self, message: HeldMessage, data: bytes, *, is_auto_ack: bool) -> SourcedMessage:
+        self._host.counters.transient_delivered_messages += 1
+        message.deliveries += 1
+        if is_auto_ack:
+            self._forget(message)
+        else:
+            message.is_unsettled = True
+            self.unsettled_count += 1
+        return SourcedMessage(Record.FromString(data), message.deliveries, message)
+
+    def _drop(self, message: HeldMessage, reason: pb.DeathReason) -> None:
+        self._host.counters.transient_dropped_messages += 1
+        if not self.config.HasField("dead_letter_exchange"):
+            self._forget(message)
+            return
+        self._dead_letters.append((message, reason))
+        if len(self._dead_letters) == 1:  # Otherwise `_resume` is due.
+            self._send_dead_letters()
+
+    def _send_dead_letters(self) -> None:
+        """Hands over dead letters in order, as fast as the disk and the router allow."""
+        letters = self._dead_letters
+        for _ in range(_DROPS_PER_TURN):
+            if not letters:
+                return
+            message, reason = letters[0]
+            if message.page is not None and message.page.is_lost:
+                self._host.counters.transient_unreadable_messages += 1
+            elif not self._host.has_dead_letter_room:
+                self._resume_after(_DEAD_LETTER_PAUSE_S)
+                return
+            elif (data := self._content(message)) is None:
+                return
+            else:
+                self._host.dead_letter(self, Record.FromString(data), reason)
+            letters.popleft()
+            self._forget(message)
+        self._resume_after(0)
+
+    def _forget(self, gone: HeldMessage | SpilledRun) -> None:
+        if isinstance(gone, SpilledRun):
+            self._host.spill.release(gone.page, gone.count)
+        elif gone.page is not None:
+            self._host.spill.release(gone.page, 1)
+        else:
+            size = len(gone.data) + MESSAGE_OVERHEAD_BYTES
+            self.used_bytes -= size
+            self._host.budget.release(size)
+
+    def _deleted(self) -> RequestRefused:
+        return RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {self.name} was deleted")

@@ -1,0 +1,139 @@
+"""Keeps the messages of open transactions on the nodes of their transient queues."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from itertools import count
+
+from cluster.api import Cluster, PeerError, peer_method
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.messaging.queues.transient.budget import MESSAGE_OVERHEAD_BYTES
+from node.messaging.queues.transient.directory import TransientTarget
+from node.messaging.queues.transient.memory_queue import InMemoryQueue, Reservation
+from node.messaging.queues.transient.spill import SpillStore
+from node.v1 import transient_pb2 as pb
+
+END = peer_method("transient.end", pb.TransientEndRequest, pb.TransientEndResponse)
+
+PREPARED_BYTES_MAX = 256 << 20
+
+# The node that serves a transaction has this long to report its outcome, before `on_overdue`.
+_REPORT_S = 1.0
+_ATTEMPT_S, _PAUSE_S = 2.0, 0.1
+_COPIES_PER_TURN, _BYTES_PER_TURN = 500, 4 << 20
+
+
+@dataclass(slots=True)
+class _PreparedTransaction:
+    overdue: asyncio.TimerHandle
+    # Each copy ends with the bytes that it is charged. Copies of one message share their data.
+    copies: deque[tuple[InMemoryQueue, bytes, Reservation, int]] = field(default_factory=deque)
+    queues: dict[InMemoryQueue, None] = field(default_factory=dict)
+
+
+class PreparedCopies:
+    """A queue reserves room for each copy, so it cannot refuse the copy after the commit.
+
+    A transaction is named by opaque bytes. The transaction service sets `on_overdue`, which must
+    find out the outcome and call `end`.
+    """
+
+    on_overdue: Callable[[bytes], None]
+
+    def __init__(
+        self, cluster: Cluster, spill: SpillStore, is_gone: Callable[[TransientTarget], bool]
+    ) -> None:
+        self.used_bytes = 0
+        self._cluster = cluster
+        self._spill = spill
+        self._is_gone = is_gone
+        self._open: dict[bytes, _PreparedTransaction] = {}
+        self._transaction_counts: dict[InMemoryQueue, int] = {}
+        cluster.calls.serve(END, self._serve_end)
+
+    def __contains__(self, transaction: bytes) -> bool:
+        return transaction in self._open
+
+    def add(self, transaction: bytes, queue: InMemoryQueue, data: bytes) -> RequestRefused | None:
+        """Keeps a serialized record for a queue of this node, or returns why it does not fit."""
+        if (prepared := self._open.get(transaction)) is None:
+            timer = asyncio.get_running_loop().call_later(_REPORT_S, self.on_overdue, transaction)
+            prepared = self._open[transaction] = _PreparedTransaction(timer)
+        is_shared = bool(prepared.copies) and prepared.copies[-1][1] is data
+        size = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(data))
+        if self.used_bytes + size > PREPARED_BYTES_MAX:
+            text = f"the node of queue {queue.name} holds too many messages of open transactions"
+            limit = "transient_prepared_bytes", PREPARED_BYTES_MAX
+            return RequestRefused("QUOTA", text, limit=limit)
+        counts = self._transaction_counts
+        if queue not in prepared.queues:
+            prepared.queues[queue] = None
+            counts[queue] = counts.get(queue, 0) + 1
+        reservation = queue.reserve(data, is_alone=counts[queue] == 1)
+        if isinstance(reservation, RequestRefused):
+            return reservation
+        prepared.copies.append((queue, data, reservation, size))
+        self.used_bytes += size
+        return None
+
+    async def end(self, transaction: bytes, *, is_committed: bool) -> None:
+        """Enqueues or discards this node's copies. Calls may overlap, and may be cancelled."""
+        if (prepared := self._open.get(transaction)) is None:
+            return
+        turn_bytes = 0
+        for number in count(1):
+            if not prepared.copies:
+                break
+            queue, data, reservation, size = prepared.copies.popleft()
+            self.used_bytes -= size
+            queue.unreserve(reservation)
+            if is_committed and not queue.is_closed:
+                queue.put(data, is_committed=True)
+            turn_bytes += len(data)
+            if number % _COPIES_PER_TURN == 0 or turn_bytes >= _BYTES_PER_TURN:
+                turn_bytes = 0
+                await asyncio.sleep(0)
+                await self._spill.caught_up()
+        if self._open.get(transaction) is prepared:
+            del self._open[transaction]
+            prepared.overdue.cancel()
+            for queue in prepared.queues:
+                if others := self._transaction_counts.pop(queue) - 1:
+                    self._transaction_counts[queue] = others
+
+    async def report(
+        self, transaction: bytes, targets: Iterable[TransientTarget], *, is_committed: bool
+    ) -> None:
+        """Ends the transaction on the nodes of these queues. One that is not reached asks later."""
+        by_node: dict[int, list[TransientTarget]] = {}
+        for target in targets:
+            by_node.setdefault(target.node_id, []).append(target)
+        request = pb.TransientEndRequest(transaction=transaction, is_committed=is_committed)
+        await ask_all(list(by_node), lambda one: self._report(one, by_node[one], request))
+
+    async def _report(
+        self, node_id: int, targets: Collection[TransientTarget], request: pb.TransientEndRequest
+    ) -> None:
+        if node_id == self._cluster.node_id:
+            await self._serve_end(request)
+            return
+        # The coordinator remembers a commit only until the client's next one, and a node that
+        # asks after that discards its copies. The client therefore waits for this report.
+        deadline = Deadline(HOLD_S if request.is_committed else 0)
+        while not all(map(self._is_gone, targets)):
+            try:
+                await self._cluster.calls.ask(node_id, END, request, timeout_s=_ATTEMPT_S)
+            except PeerError:
+                if deadline.left_s():
+                    await asyncio.sleep(_PAUSE_S)
+                    continue
+            return
+
+    async def _serve_end(self, request: pb.TransientEndRequest) -> pb.TransientEndResponse:
+        await self.end(request.transaction, is_committed=request.is_committed)
+        return pb.TransientEndResponse()

@@ -1,0 +1,330 @@
+"""Declares, finds and feeds the transient queues of the cluster on behalf of one node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from cluster import features
+from cluster.api import Cluster, PeerError, peer_method
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.messaging.queues.transient import directory
+from node.messaging.queues.transient.budget import TransientBudget
+from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
+from node.messaging.queues.transient.forwarding import (
+    FORWARD,
+    Completion,
+    ForwardingReceiver,
+    TransientLink,
+)
+from node.messaging.queues.transient.memory_queue import InMemoryQueue
+from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
+from node.messaging.queues.transient.prepared import PreparedCopies
+from node.messaging.queues.transient.reaper import TransientReaper
+from node.messaging.queues.transient.spill import SpillStore
+from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.topics.names import escape
+from node.store.storage.spill_files import SpillFiles
+from node.v1 import transient_pb2 as pb
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX, DeathReason, QueueConfig
+from quorumq.v1.records_pb2 import Record
+
+PROBE = peer_method("transient.probe", pb.TransientProbeRequest, pb.TransientProbeResponse)
+
+NODE_QUEUES_MAX = 10_000
+
+_PROBE_S, _PAUSE_S = 1.0, 0.1
+_REMOVAL_WAIT_S = 2.0
+# The expiry ends a mailbox whose consumer was refused.
+_MAILBOX = QueueConfig(auto_delete=True, idle_expiry_ms=30_000)
+
+
+class TransientQueues:
+    """Holds this node's queues by their tokens, and implements `InMemoryQueueHost`.
+
+    A queue is held before its object is proposed, and its token is never held again. An object
+    whose node does not hold its token can therefore be deleted by anybody at any time.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        objects: ObjectStore,
+        counters: NodeCounters,
+        tasks: TaskGroup,
+        *,
+        spread: Callable[[], Awaitable[object]],
+        spill_files: SpillFiles,
+    ) -> None:
+        """`spread` returns when the other nodes route by this node's version of the catalog."""
+        self.directory = TransientDirectory(objects.catalog)
+        self.budget = TransientBudget(counters)
+        self.spill = SpillStore(spill_files, counters, tasks)
+        self.prepared = PreparedCopies(cluster, self.spill, self._is_gone)
+        self.counters = counters
+        # The composition root sets this, because the router that it uses depends on this object.
+        self.dead_letters: DeadLetterRouter | None = None
+        self._cluster = cluster
+        self._router = router
+        self._objects = objects
+        self._tasks = tasks
+        self._spread = spread
+        self._held: dict[bytes, InMemoryQueue] = {}
+        self._owners: dict[InMemoryQueue, QueueOwner] = {}
+        self._declared: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
+        self._declaring = 0
+        self._checked_version = 0
+        self._links: dict[int, TransientLink] = {}
+        self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
+        cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
+        cluster.calls.serve(PROBE, self._serve_probe)
+        tasks.start(self._reaper.scan(), name="transient scan")
+        tasks.start(self._reaper.delete_closed(), name="transient deletions")
+
+    @property
+    def queues(self) -> list[InMemoryQueue]:
+        """Returns this node's queues and mailboxes."""
+        return list(self._held.values())
+
+    def held(self, token: bytes) -> InMemoryQueue | None:
+        return self._held.get(token)
+
+    def find(self, namespace: str, name: str) -> TransientTarget | None:
+        """Returns where a message for this queue or reply address goes, as this node knows it."""
+        if name.startswith(directory.REPLY_PREFIX):
+            return directory.reply_target(name)
+        try:
+            return self.directory.get(f"{namespace}/{escape(name)}")
+        except RequestRefused:
+            return None
+
+    def submit(
+        self, target: TransientTarget, data: bytes, done: Completion, transaction: bytes = b""
+    ) -> None:
+        """Sends a serialized record to a queue, in the order of the calls. `done` is called once,
+        possibly before this returns. With a `transaction`, the record is only prepared."""
+        node_id = target.node_id
+        if node_id == self._cluster.node_id:
+            refused = self._enqueue(target.token, data, transaction)
+            if self.spill.is_behind and (queue := self.held(target.token)) and queue.is_spilling:
+                return self.spill.when_caught_up(partial(done, refused))
+            return done(refused)
+        if target.is_mailbox and self._is_gone(target):
+            return done(None)
+        if (link := self._links.get(node_id)) is None:
+            link = TransientLink(node_id, self._cluster, self._is_gone, self.counters, self._tasks)
+            self._links[node_id] = link
+        return link.submit(target, data, done, transaction)
+
+    @property
+    def has_room(self) -> bool:
+        """Returns whether the nodes that answer keep up with their messages, and the disk too."""
+        is_congested = any(link.is_congested for link in self._links.values())
+        return not (is_congested or self.spill.is_congested)
+
+    async def room(self) -> None:
+        for link in list(self._links.values()):
+            await link.room()
+        if self.spill.is_congested:
+            await self.spill.caught_up()
+
+    def new_owner(self, on_lost: Callable[[str], None]) -> QueueOwner:
+        return QueueOwner(on_lost, self.await_removals)
+
+    def open_mailbox(self, owner: QueueOwner) -> InMemoryQueue:
+        """Returns a queue for replies, which ends with its consumer and is not in the catalog."""
+        mailbox = self._hold(directory.new_reply_target(self._cluster.node_id), _MAILBOX, owner)
+        mailbox.touch()
+        return mailbox
+
+    async def has_mailbox(self, address: str) -> bool:
+        target = directory.reply_target(address)
+        return target is not None and not self._is_gone(target) and bool(await self._probe(target))
+
+    async def lookup(
+        self, key: str, owner: QueueOwner | None, deadline: Deadline
+    ) -> InMemoryQueue | None:
+        """Returns the owner's queue, or None if no transient queue has the key.
+
+        It raises QueueLocked for another connection's queue. If that queue's node does not answer,
+        the call waits for the queue's deletion until the deadline.
+        """
+        while (target := self.directory.get(key)) is not None:
+            queue = self._held.get(target.token)
+            if queue is not None and self._owners[queue] is owner:
+                return queue
+            is_successor = owner is not None and b"" != owner.claimant == target.claimant
+            is_held = not is_successor and await self._probe(target)
+            if is_held or (is_held is None and deadline.left_s() < _PROBE_S):
+                raise QueueLocked(target.name)
+            if is_held is None:
+                await asyncio.sleep(_PAUSE_S)
+            else:
+                await self._objects.delete(partial(self._object_of, target), deadline)
+        return None
+
+    async def stop(self, *, within_s: float) -> None:
+        """Frees the names of this node's queues, so that clients can redeclare them at once."""
+        for queue in self.queues:
+            queue.close()
+        if within_s > 0:
+            await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
+
+    @property
+    def has_dead_letter_room(self) -> bool:
+        return self.dead_letters is not None and self.dead_letters.has_room
+
+    def dead_letter(self, queue: InMemoryQueue, record: Record, reason: DeathReason) -> None:
+        assert self.dead_letters is not None, "the composition root sets it"
+        config = queue.config
+        has_key = config.HasField("dead_letter_routing_key")
+        self.dead_letters.submit(
+            namespace_of(queue.key),
+            queue.name,
+            [record],
+            reason,
+            exchange=config.dead_letter_exchange,
+            routing_key=config.dead_letter_routing_key if has_key else None,
+        )
+
+    def queue_closed(self, queue: InMemoryQueue) -> None:
+        del self._held[queue.target.token]
+        del self._owners.pop(queue).queues[queue]
+        self._declared.pop(queue, None)
+        self.counters.transient_queues_now = len(self._declared)
+        if self.directory.has(queue.target):
+            self._reaper.discard(queue.key)
+
+    async def await_removals(self) -> None:
+        await self._reaper.await_discarded(_REMOVAL_WAIT_S)
+        await self._spread()
+
+    async def create(
+        self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
+    ) -> InMemoryQueue | None:
+        """Returns None if another transient queue has taken the name."""
+        await self._router.ensure_cluster_version(features.TRANSIENT_QUEUES)
+        if len(self._declared) + self._declaring >= NODE_QUEUES_MAX:
+            text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
+            raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
+        node_id, token = self._cluster.node_id, directory.new_token()
+        target = TransientTarget(
+            name=name,
+            key=key,
+            node_id=node_id,
+            token=token,
+            claimant=owner.claimant,
+            dead_letters_refused=config.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
+        )
+        queue = self._hold(target, config, owner)
+        self._declaring += 1
+        try:
+            stored = await self._objects.write(partial(self._declaration, target), deadline)
+        except BaseException:  # If the command commits later, a scan deletes its object.
+            queue.close()
+            raise
+        finally:
+            self._declaring -= 1
+        if stored is None:
+            queue.close()
+            return None
+        if queue.is_closed:
+            raise _owner_closed()
+        self._declared[queue] = None
+        self.counters.transient_queues_now = len(self._declared)
+        self._checked_version = 0
+        return queue
+
+    def _declaration(self, target: TransientTarget, request_id: int) -> PutObject | None:
+        if self.directory.get(target.key) is not None:
+            return None
+        catalog = self._objects.catalog
+        topic = catalog.topic_by_name(target.key)
+        if (QUEUE_KIND, target.key) in catalog.objects or (
+            topic is not None and catalog.subscription_by_name(topic.number, "queue") is not None
+        ):
+            raise QueueLocked(target.name)
+        definition = pb.TransientQueueDefinition(
+            name=target.name,
+            node_id=target.node_id,
+            token=target.token,
+            claimant=target.claimant,
+            dead_letters_refused=target.dead_letters_refused,
+        )
+        return PutObject(
+            kind=QUEUE_KIND,
+            name=target.key,
+            value=definition.SerializeToString(),
+            revision=0,
+            request_id=request_id,
+        )
+
+    def _hold(
+        self, target: TransientTarget, config: QueueConfig, owner: QueueOwner
+    ) -> InMemoryQueue:
+        if owner.is_closed:
+            raise _owner_closed()
+        queue = self._held[target.token] = InMemoryQueue(target, config, self)
+        self._owners[queue] = owner
+        owner.queues[queue] = None
+        return queue
+
+    def _close_lost(self) -> None:
+        """Ends the queues whose objects were deleted while this node could not be heard."""
+        if self._checked_version == self._objects.catalog.version:
+            return
+        self._checked_version = self._objects.catalog.version
+        lost = [(q, self._owners[q]) for q in self._declared if not self.directory.has(q.target)]
+        self.counters.transient_lost_queues += len(lost)
+        for queue, owner in lost:
+            if not owner.is_closed:
+                owner.on_lost(f"exclusive queue '{queue.name}' was deleted: {_why_lost(owner)}")
+            queue.close()
+
+    def _enqueue(self, token: bytes, data: bytes, transaction: bytes) -> RequestRefused | None:
+        if (queue := self._held.get(token)) is None:
+            return None
+        return self.prepared.add(transaction, queue, data) if transaction else queue.put(data)
+
+    def _is_gone(self, target: TransientTarget) -> bool:
+        if target.is_mailbox:
+            return self._reaper.is_dead(target.node_id)
+        return not self.directory.has(target)
+
+    def _object_of(self, target: TransientTarget) -> StoredObject | None:
+        is_there = self.directory.has(target)
+        return self._objects.catalog.objects[QUEUE_KIND, target.key] if is_there else None
+
+    async def _probe(self, target: TransientTarget) -> bool | None:
+        """Returns whether the queue's node holds it, or None if the node does not answer."""
+        if target.node_id == self._cluster.node_id:
+            return target.token in self._held
+        request = pb.TransientProbeRequest(token=target.token)
+        try:
+            answer = await self._cluster.calls.ask(
+                target.node_id, PROBE, request, timeout_s=_PROBE_S
+            )
+        except PeerError:
+            return None
+        return answer.is_held
+
+    async def _serve_probe(self, request: pb.TransientProbeRequest) -> pb.TransientProbeResponse:
+        return pb.TransientProbeResponse(is_held=request.token in self._held)
+
+
+def _why_lost(owner: QueueOwner) -> str:
+    return "its node was silent" + (", or its client has reconnected" if owner.claimant else "")
+
+
+def _owner_closed() -> RequestRefused:
+    return RequestRefused("OPERATION_CONFLICT", "the connection has closed")

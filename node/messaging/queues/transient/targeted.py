@@ -1,0 +1,235 @@
+"""Chooses the messages of a transient queue for consumers that may not take just any of them."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from heapq import heappop, heappush, heapreplace
+
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import Selector, compile_selector
+from node.delivery.push.source import ConsumerOptions, PushReceiver
+from node.delivery.queue.scheduling.budget import BYTES_PER_US, WorkBudget
+from node.delivery.queue.targeting.groups import GROUPS_MAX
+from node.delivery.selectors import closes_group
+from node.messaging.queues.transient.backlog import (
+    HeldMessage,
+    ReadyEntry,
+    ReadyMessages,
+    SpilledRun,
+)
+from node.messaging.queues.transient.spill import SpillPage
+from quorumq.v1.records_pb2 import Record
+
+_PARSE_US = 3
+_STALE_MAX = 1_000
+
+
+@dataclass(slots=True, eq=False)
+class _Consumer:
+    """Holds the ready messages that a consumer has not refused yet. None stands for all."""
+
+    receiver: PushReceiver
+    selector: Selector | None
+    takes_over: bool
+    is_awake: bool = False
+    unsettled: int = 0
+    entries: list[tuple[int, ReadyEntry]] | None = None  # a heap; a run counts from that place on
+    runs: set[SpilledRun] = field(default_factory=set)  # those in `entries`
+
+
+@dataclass(slots=True)
+class _Group:
+    owner: _Consumer
+    unsettled: int = 0
+    is_sticky: bool = True
+    was_refused: bool = False  # to another consumer
+
+
+class TargetedConsumers:
+    """Implements selectors, message groups and consumers that take over, as replicated queues do.
+
+    Each consumer goes through the ready messages in their order, and forgets those that it refuses.
+    Spilled messages stay in their runs until one is chosen. `load` asks for a page, and the queue
+    must call `next` again when it has arrived.
+    """
+
+    def __init__(
+        self,
+        ready: ReadyMessages,
+        load: Callable[[SpillPage], None],
+        work: WorkBudget,
+        *,
+        has_groups: bool,
+        is_single_active: bool,
+    ) -> None:
+        self._ready = ready
+        self._load = load
+        self._has_groups = has_groups
+        self._is_single_active = is_single_active
+        self._consumers: dict[PushReceiver, _Consumer] = {}  # oldest first
+        self._turns: list[_Consumer] = []  # by descending priority, and then in turn
+        self._leaving: _Consumer | None = None  # It had taken over, and still holds messages.
+        self._groups: OrderedDict[bytes, _Group] = OrderedDict()  # least recent first
+        self._held: dict[HeldMessage, tuple[_Consumer, bytes | None]] = {}
+        self._work = work
+        ready.on_push = self._pushed
+
+    def add(self, receiver: PushReceiver, options: ConsumerOptions) -> None:
+        selector = compile_selector(options.selector) if options.selector else None
+        self._consumers[receiver] = consumer = _Consumer(receiver, selector, options.takes_over)
+        self._queue_up(consumer)
+
+    def remove(self, receiver: PushReceiver) -> None:
+        was_active = self._active() is self._consumers[receiver]
+        consumer = self._consumers.pop(receiver)
+        self._turns.remove(consumer)
+        consumer.entries, consumer.runs = None, set()
+        if was_active and consumer.takes_over and consumer.unsettled:
+            self._leaving = consumer
+        self._release_groups(lambda owner: owner is consumer)
+
+    def wake(self, receiver: PushReceiver) -> None:
+        if (consumer := self._consumers.get(receiver)) is not None:
+            consumer.is_awake = True
+            if consumer.takes_over and consumer is self._active() and not consumer.unsettled:
+                self._release_groups(lambda owner: owner is not consumer)
+
+    def restart(self) -> None:
+        """Makes all consumers begin again, as they must after a purge."""
+        for consumer in self._turns:
+            consumer.entries = None
+
+    @property
+    def is_out_of_time(self) -> bool:
+        return self._work.is_exhausted
+
+    def next(self) -> tuple[PushReceiver, HeldMessage, Record] | None:
+        """Returns the next message for a consumer that has room. It stays among the ready ones."""
+        if self.is_out_of_time:
+            return None
+        active = self._active()
+        for consumer in self._turns:
+            if not consumer.is_awake or active not in (None, consumer):
+                continue
+            if consumer.receiver.room() <= 0:
+                consumer.is_awake = False
+            elif (found := self._search(consumer)) is not None:
+                return consumer.receiver, *found
+            elif self.is_out_of_time:  # The others must not wait for the end of its search.
+                self._turns.remove(consumer)
+                self._turns.append(consumer)
+                return None
+        self._turns.sort(key=lambda one: -one.receiver.priority)
+        return None
+
+    def delivered(self, receiver: PushReceiver, message: HeldMessage, record: Record) -> None:
+        consumer = self._consumers[receiver]
+        self._turns.remove(consumer)
+        self._queue_up(consumer)
+        key = record.key if self._has_groups and record.HasField("key") else None
+        if key is not None:
+            group = self._groups.setdefault(key, _Group(consumer))
+            self._groups.move_to_end(key)
+            group.unsettled += 1
+            group.is_sticky = not closes_group(record)
+            if len(self._groups) > GROUPS_MAX:
+                oldest = next(iter(self._groups))
+                self._groups.move_to_end(oldest)
+                self._groups[oldest].is_sticky = False
+                self._free(oldest)
+        consumer.unsettled += 1
+        self._held[message] = consumer, key
+        if receiver.is_auto_ack:
+            self.settled(message)
+
+    def settled(self, message: HeldMessage) -> None:
+        if (held := self._held.pop(message, None)) is None:
+            return
+        consumer, key = held
+        consumer.unsettled -= 1
+        if consumer is self._leaving and not consumer.unsettled:
+            self._leaving = None
+        if key is not None:
+            self._groups[key].unsettled -= 1
+            self._free(key)
+
+    def _active(self) -> _Consumer | None:
+        """Returns the only consumer that may receive messages, if there is such a restriction."""
+        consumers = self._consumers.values()
+        first = self._leaving or next((one for one in consumers if one.takes_over), None)
+        return first or (next(iter(consumers), None) if self._is_single_active else None)
+
+    def _queue_up(self, consumer: _Consumer) -> None:
+        self._turns.append(consumer)
+        self._turns.sort(key=lambda one: -one.receiver.priority)
+
+    def _release_groups(self, is_losing: Callable[[_Consumer], bool]) -> None:
+        for key, group in list(self._groups.items()):
+            if is_losing(group.owner):
+                group.is_sticky = False
+                self._free(key)
+
+    def _free(self, key: bytes) -> None:
+        group = self._groups[key]
+        if not (group.unsettled or group.is_sticky):
+            del self._groups[key]
+            if group.was_refused:
+                self.restart()
+
+    def _pushed(self, place: int, entry: ReadyEntry) -> None:
+        for consumer in self._turns:
+            if (entries := consumer.entries) is None or entry in consumer.runs:
+                continue
+            if len(entries) > 2 * self._ready.entry_count + _STALE_MAX:
+                consumer.entries = None
+                continue
+            heappush(entries, (place, entry))
+            if isinstance(entry, SpilledRun):
+                consumer.runs.add(entry)
+
+    def _search(self, consumer: _Consumer) -> tuple[HeldMessage, Record] | None:
+        if (entries := consumer.entries) is None:
+            entries = consumer.entries = self._ready.entries()
+            consumer.runs = {one for _, one in entries if isinstance(one, SpilledRun)}
+            self._work.spend(len(entries) // 16)
+        while entries and not self.is_out_of_time:
+            place, entry = entries[0]
+            page = entry.page
+            self._work.spend(1)
+            if isinstance(entry, SpilledRun) and place < entry.place:
+                heapreplace(entries, (entry.place, entry))
+            elif not entry.has(place) or (page is not None and page.is_lost):
+                heappop(entries)
+                if isinstance(entry, SpilledRun):
+                    consumer.runs.discard(entry)
+            elif (data := entry.content_at(place)) is None:
+                assert page is not None
+                self._load(page)
+                return None
+            elif isinstance(entry, HeldMessage):
+                if self._accepts(consumer, record := self._parsed(data), entry.deliveries):
+                    return entry, record
+                heappop(entries)
+            elif self._accepts(consumer, record := self._parsed(data), 0):
+                return self._ready.split(entry, place), record
+            else:
+                heapreplace(entries, (place + 1, entry))
+        return None
+
+    def _parsed(self, data: bytes) -> Record:
+        self._work.spend(_PARSE_US + len(data) // BYTES_PER_US)
+        return Record.FromString(data)
+
+    def _accepts(self, consumer: _Consumer, record: Record, deliveries: int) -> bool:
+        if (selector := consumer.selector) is not None:
+            is_selected = selector.selects(values := selector_lookup(record, deliveries + 1))
+            self._work.spend(values.spent_us)
+            if not is_selected:
+                return False
+        group = self._groups.get(record.key) if record.HasField("key") else None
+        if group is None or group.owner is consumer:
+            return True
+        group.was_refused = True
+        return False

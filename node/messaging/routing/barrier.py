@@ -1,0 +1,181 @@
+"""Keeps a node from routing by a topology older than a change that has been acknowledged.
+
+A node routes only while it has a lease from the controller's leader. To get one, it must catch up
+with everything that was committed before it asked. A change is acknowledged when every holder of
+a lease has either applied it or lost the lease. A lease outlasts an election, so publishing
+continues meanwhile, and a dead node delays changes only until its lease ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import NoReturn, TypeVar
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.v1.routing_pb2 import RoutingLeaseRequest, TopologyVersion
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+# All nodes must agree on this.
+LEASE_S = 3.0
+# Others count a lease as longer than its holder does, because clocks run at different rates.
+_OUTSTANDING_S = LEASE_S + 0.1
+RENEW_EVERY_S = 0.25
+# A node that has not routed for so long lets its lease end.
+IDLE_S = 300.0
+_ATTEMPT_S = 1.0
+_RETRY_S = 0.05
+
+_LEASE = peer_method("routing.lease", RoutingLeaseRequest, TopologyVersion)
+_SPREAD = peer_method("routing.spread", Empty, TopologyVersion)
+_SHOWS = peer_method("routing.shows", TopologyVersion, Empty)
+
+
+class TopologyBarrier:
+    """Holds this node's lease, and grants those of all nodes while it leads the controller."""
+
+    def __init__(self, cluster: Cluster, tasks: TaskGroup) -> None:
+        self._cluster = cluster
+        self._now = asyncio.get_running_loop().time
+        self._valid_until = self._used_at = -math.inf
+        self._is_wanted = asyncio.Event()
+        self._renewed = asyncio.Event()
+        self._spread_version = 0
+        self._granted_at: dict[int, float] = {}  # by node
+        # Earlier leaders may have granted a lease to any node until this time.
+        self._leader_changed_at = self._now()
+        cluster.watch_leaders(self._leader_changed)
+        cluster.calls.serve(_LEASE, self._grant)
+        cluster.calls.serve(_SPREAD, self._await_holders)
+        cluster.calls.serve(_SHOWS, self._shows)
+        tasks.start(self._renew(), name="routing lease")
+
+    def is_current(self) -> bool:
+        """Returns whether this node's catalog has every change for which `spread` has returned."""
+        self._used_at = self._now()
+        return self._used_at < self._valid_until
+
+    async def catch_up(self, deadline: Deadline) -> None:
+        """Returns when `is_current` is true. Raises RequestRefused NO_LEADER at the deadline."""
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                while not self.is_current():
+                    self._is_wanted.set()
+                    await self._renewed.wait()
+        except TimeoutError:
+            text = "this node cannot route, because it has no contact with the controller's leader"
+            raise RequestRefused("NO_LEADER", text) from None
+
+    async def join(self) -> None:
+        """Makes `spread` wait for this node while it has contact with the controller's leader.
+
+        Unlike `catch_up`, this waits only briefly and only for the first lease, and never fails.
+        """
+        if not self.is_current() and not self._is_wanted.is_set():
+            with suppress(RequestRefused):
+                await self.catch_up(Deadline(_ATTEMPT_S))
+
+    async def spread(self) -> None:
+        """Returns when no node routes by an older catalog than this one's, within about LEASE_S."""
+        catalog = self._cluster.catalog
+        version = catalog.version
+        # No node routes in an older cluster, whose leader may not know these calls.
+        if version <= self._spread_version or catalog.counters.machine_version < features.ROUTING:
+            return
+        # After this time, every lease is younger than the change, whether or not a leader answers.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_OUTSTANDING_S):
+                ask = partial(self._ask_leader, _SPREAD, self._await_holders, Empty(), LEASE_S)
+                version = (await self._until_answered(ask)).version
+        self._spread_version = max(self._spread_version, version)
+
+    async def _renew(self) -> NoReturn:
+        while True:
+            if self._now() - self._used_at > IDLE_S:
+                self._is_wanted.clear()
+            await self._is_wanted.wait()
+            await self._until_answered(self._take_lease)
+            self._renewed.set()
+            self._renewed.clear()
+            await asyncio.sleep(RENEW_EVERY_S)
+
+    async def _take_lease(self) -> None:
+        asked_at, request = self._now(), RoutingLeaseRequest(node_id=self._cluster.node_id)
+        await self._shows(await self._ask_leader(_LEASE, self._grant, request, _ATTEMPT_S))
+        self._valid_until = asked_at + LEASE_S
+
+    async def _until_answered(self, ask: Callable[[], Awaitable[R]]) -> R:
+        while True:
+            with suppress(PeerError):
+                return await ask()
+            await asyncio.sleep(_RETRY_S)
+
+    async def _ask_leader(
+        self, method: PeerMethod[Q, R], here: Callable[[Q], Awaitable[R]], request: Q, wait_s: float
+    ) -> R:
+        leadership = self._cluster.leader_of(CONTROLLER_GROUP_ID)
+        if leadership is None:
+            raise PeerError("NO_LEADER", "the controller has no leader")
+        if leadership[0] == self._cluster.node_id:
+            return await here(request)
+        return await self._cluster.calls.ask(leadership[0], method, request, timeout_s=wait_s)
+
+    async def _shows(self, wanted: TopologyVersion) -> Empty:
+        try:
+            async with asyncio.timeout(LEASE_S):
+                await self._cluster.controller.shows(wanted.version)
+        except TimeoutError:
+            raise PeerError("RETRY", f"catalog version {wanted.version} has not arrived") from None
+        return Empty()
+
+    # --- on the controller's leader --------------------------------------------------------------
+
+    def _leader_changed(self, group_id: int) -> None:
+        if group_id == CONTROLLER_GROUP_ID:
+            self._leader_changed_at = self._now()
+
+    async def _grant(self, request: RoutingLeaseRequest) -> TopologyVersion:
+        # This comes first: a change then either waits for the lease, or is in its version.
+        self._granted_at[request.node_id] = self._now()
+        return await self._committed_version()
+
+    async def _await_holders(self, _request: Empty) -> TopologyVersion:
+        committed = await self._committed_version()
+        now, ends_at = self._now(), {}
+        for node_id in (*self._granted_at, *self._cluster.peers):
+            granted_at = max(self._granted_at.get(node_id, -math.inf), self._leader_changed_at)
+            if node_id != self._cluster.node_id and granted_at + _OUTSTANDING_S > now:
+                ends_at[node_id] = granted_at + _OUTSTANDING_S
+
+        async def await_holder(node_id: int) -> None:
+            ask = partial(self._cluster.calls.ask, node_id, _SHOWS, committed, timeout_s=_ATTEMPT_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(ends_at[node_id]):
+                    await self._until_answered(ask)
+
+        await ask_all(list(ends_at), await_holder)
+        return committed
+
+    async def _committed_version(self) -> TopologyVersion:
+        """Raises PeerError unless a majority confirms that this node leads the controller."""
+        cluster = self._cluster
+        leadership = cluster.leader_of(CONTROLLER_GROUP_ID)
+        if leadership is not None and leadership[0] == cluster.node_id:
+            with suppress(ControllerUnavailable):
+                await cluster.controller.refresh(timeout_ms=int(_ATTEMPT_S * 1000))
+                if cluster.leader_of(CONTROLLER_GROUP_ID) == leadership:
+                    return TopologyVersion(version=cluster.catalog.version)
+        raise PeerError("NOT_LEADER", "this node does not lead the controller")

@@ -1,0 +1,87 @@
+"""Chooses the one binding of a consistent-hash exchange that receives a message.
+
+It uses weighted rendezvous hashing. The choice depends only on the value and on the names and
+weights of the destinations, so every node and a restored cluster agree. Adding or removing a
+destination moves only the values that it gains or loses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from hashlib import blake2b
+from math import inf, log
+
+from node.base.rpc.errors import bad_request
+from node.messaging.routing.paced_work import Steps
+from node.store.metadata.routing.model import StoredBinding, StoredExchange
+from quorumq.v1.records_pb2 import Header, Record
+
+WEIGHT_MAX = 1_000_000
+# These are the headers in which a record keeps AMQP's properties.
+_PROPERTY_HEADERS = {"message_id": "message-id", "correlation_id": "correlation-id"}
+HASH_PROPERTIES = (*_PROPERTY_HEADERS, "timestamp")
+
+_RANGE = 1 << 64
+_BINDINGS_PER_STEP = 200
+
+
+class HashMatcher:
+    def __init__(self) -> None:
+        self._entries: dict[int, tuple[int, int, StoredBinding]] = {}  # with seed and weight
+
+    def add(self, binding: StoredBinding) -> None:
+        kind = "queue" if binding.queue_key else "exchange"
+        seed = _digest(f"{kind} {binding.destination}".encode()) | 1
+        self._entries[binding.number] = seed, _weight(binding.routing_key) or 1, binding
+
+    def remove(self, binding: StoredBinding) -> None:
+        del self._entries[binding.number]
+
+    def match(self, value: bytes) -> Steps[list[StoredBinding]]:
+        digest, entries = _digest(value) | 1, list(self._entries.values())
+        best, best_score = list[StoredBinding](), -inf
+        for first in range(0, len(entries), _BINDINGS_PER_STEP):
+            part = entries[first : first + _BINDINGS_PER_STEP]
+            for seed, weight, binding in part:
+                # The product of two odd numbers is odd, so the logarithm is defined.
+                if (score := log(digest * seed % _RANGE / _RANGE) / weight) > best_score:
+                    best, best_score = [binding], score
+            yield 1 + len(part) // 2
+        return best
+
+
+def hashed_value(
+    exchange: StoredExchange,
+    routing_key: str,
+    headers: Callable[[], Iterable[Header]],
+    record: Callable[[], Record],
+) -> bytes:
+    """Returns what the exchange hashes. A missing header or property counts as empty."""
+    if exchange.hash_header:
+        return _value_of(headers(), exchange.hash_header)
+    if exchange.hash_property in _PROPERTY_HEADERS:
+        return _value_of(record().headers, _PROPERTY_HEADERS[exchange.hash_property])
+    if exchange.hash_property:
+        return b"%d" % (record().timestamp_ms // 1000)
+    return routing_key.encode()
+
+
+def check_weight(routing_key: str) -> None:
+    """Raises RequestRefused BAD_REQUEST unless the key of a binding is a weight."""
+    if not _weight(routing_key):
+        text = f"must be a weight from 1 to {WEIGHT_MAX} for a consistent-hash exchange"
+        raise bad_request("routing_key", text)
+
+
+def _weight(routing_key: str) -> int:
+    """Returns 0 for an invalid key, which a restore can bind to an exchange of another type."""
+    is_number = routing_key.isascii() and routing_key.isdigit()
+    return weight if is_number and (weight := int(routing_key)) <= WEIGHT_MAX else 0
+
+
+def _value_of(headers: Iterable[Header], name: str) -> bytes:
+    return next((header.value for header in headers if header.name == name), b"")
+
+
+def _digest(value: bytes) -> int:
+    return int.from_bytes(blake2b(value, digest_size=8).digest())

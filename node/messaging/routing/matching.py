@@ -1,0 +1,161 @@
+"""Finds the bindings of one exchange that match a message, without a scan of all of them.
+
+The catalog updates an exchange's `ExchangeIndex` with every bind and unbind. It may do so between
+the steps of a match, which then finds at least the bindings that exist throughout.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Hashable, Mapping, Sequence
+from typing import TypeVar
+
+from node.base.filters.wildcards import NodeSet, WildcardTrie, advance, words_of
+from node.messaging.routing.arguments import Pair, condition_of
+from node.messaging.routing.hashing import HashMatcher
+from node.messaging.routing.paced_work import Steps
+from node.store.metadata.routing.model import StoredBinding
+
+K = TypeVar("K", bound=Hashable)
+_Bindings = dict[int, StoredBinding]  # by number
+
+BINDINGS_PER_STEP = 200
+_INDEX_US = 10  # for a binding, plus one for each _INDEX_BYTES_PER_US of its size
+_INDEX_BYTES_PER_US = 20
+
+
+class TooManySteps(Exception):
+    """Matching a message has used up its budget."""
+
+
+class StepBudget:
+    """Bounds the work for one message. A step is a key, or a trie node that a word reaches."""
+
+    __slots__ = ("_left",)
+
+    def __init__(self, steps: float = math.inf) -> None:
+        self._left = steps
+
+    def spend(self, steps: int) -> None:
+        self._left -= steps
+        if self._left < 0:
+            raise TooManySteps
+
+
+class DirectMatcher:
+    def __init__(self) -> None:
+        self._by_key: dict[str, _Bindings] = {}
+
+    def add(self, binding: StoredBinding) -> None:
+        self._by_key.setdefault(binding.routing_key, {})[binding.number] = binding
+
+    def remove(self, binding: StoredBinding) -> None:
+        _remove(self._by_key, binding.routing_key, binding)
+
+    def match(self, keys: Sequence[str], budget: StepBudget) -> Steps[list[StoredBinding]]:
+        budget.spend(len(keys))
+        yield len(keys)
+        by_key = self._by_key
+        return [row for key in keys if key in by_key for row in by_key[key].values()]
+
+
+class TopicMatcher:
+    def __init__(self) -> None:
+        self._trie: WildcardTrie[int, StoredBinding] = WildcardTrie()
+
+    def add(self, binding: StoredBinding) -> None:
+        self._trie.add(binding.routing_key, binding.number, binding)
+
+    def remove(self, binding: StoredBinding) -> None:
+        self._trie.remove(binding.routing_key, binding.number)
+
+    def match(self, keys: Sequence[str], budget: StepBudget) -> Steps[list[StoredBinding]]:
+        budget.spend(len(keys))
+        ends: NodeSet[int, StoredBinding] = {}
+        for key in keys:
+            nodes = self._trie.start()
+            for word in words_of(key):
+                visited, nodes = len(nodes), advance(nodes, word)
+                budget.spend(len(nodes))
+                yield visited + len(nodes) // 2
+                if not nodes:
+                    break
+            ends.update(nodes)
+        return [row for node in ends for row in node.values.values()]
+
+
+class HeadersMatcher:
+    """Files a binding under each pair that suffices for it, or under one of those that it needs."""
+
+    def __init__(self) -> None:
+        self._by_pair: dict[Pair | None, _Bindings] = {}  # None: those that match every message
+        self._candidates: dict[Pair | None, _Bindings] = {}  # These need further pairs.
+        self._places: dict[int, Sequence[Pair | None]] = {}
+        self._needed: dict[int, tuple[Pair, ...]] = {}  # of the candidates
+
+    def add(self, binding: StoredBinding) -> None:
+        condition, groups = condition_of(binding.arguments), self._by_pair
+        places: Sequence[Pair | None] = condition.pairs
+        if condition.needs_all:
+            if len(places) > 1:
+                groups, self._needed[binding.number] = self._candidates, condition.pairs
+            places = [min(places, key=lambda pair: len(groups.get(pair, ())), default=None)]
+        self._places[binding.number] = places
+        for place in places:
+            groups.setdefault(place, {})[binding.number] = binding
+
+    def remove(self, binding: StoredBinding) -> None:
+        groups = self._candidates if self._needed.pop(binding.number, None) else self._by_pair
+        for place in self._places.pop(binding.number):
+            _remove(groups, place, binding)
+
+    def match(self, pairs: Mapping[Pair, None]) -> Steps[list[StoredBinding]]:
+        found: _Bindings = {}
+        is_present, cost_us = pairs.__contains__, len(pairs)
+        for place in (None, *pairs):
+            if matching := self._by_pair.get(place):
+                found.update(matching)
+                yield len(matching) // 20
+            for row in list(self._candidates[place].values()) if place in self._candidates else ():
+                needed = self._needed.get(row.number, ())
+                if needed and all(map(is_present, needed)):
+                    found[row.number] = row
+                cost_us += 1 + len(needed) // 4
+                if cost_us >= BINDINGS_PER_STEP:
+                    yield cost_us
+                    cost_us = 0
+        yield cost_us
+        return list(found.values())
+
+
+Matcher = DirectMatcher | TopicMatcher | HeadersMatcher | HashMatcher
+
+
+class ExchangeIndex:
+    """Implements `BindingIndex`. The messages that need its matcher fill it in steps."""
+
+    def __init__(self, matcher: Matcher, bindings: Mapping[int, StoredBinding]) -> None:
+        self._matcher = matcher
+        self._unindexed = OrderedDict(bindings)
+
+    def add(self, binding: StoredBinding) -> None:
+        self._unindexed[binding.number] = binding
+
+    def remove(self, binding: StoredBinding) -> None:
+        if self._unindexed.pop(binding.number, None) is None:
+            self._matcher.remove(binding)
+
+    def completed(self) -> Steps[Matcher]:
+        """Returns the matcher once it has all bindings. An abandoned call keeps its progress."""
+        while self._unindexed:
+            _, binding = self._unindexed.popitem(last=False)
+            self._matcher.add(binding)
+            yield _INDEX_US + binding.size_bytes // _INDEX_BYTES_PER_US
+        return self._matcher
+
+
+def _remove(groups: dict[K, _Bindings], key: K, binding: StoredBinding) -> None:
+    del groups[key][binding.number]
+    if not groups[key]:
+        del groups[key]

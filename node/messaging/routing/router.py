@@ -1,0 +1,319 @@
+"""Follows a message through exchanges to its queues, by this node's catalog."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from node.base.records.origin import exchange_field
+from node.base.rpc.errors import RequestRefused
+from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
+from node.messaging.queues.transient.directory import (
+    TransientDirectory,
+    TransientTarget,
+    reply_target,
+)
+from node.messaging.routing.arguments import Pair, pairs_of
+from node.messaging.routing.hashing import HashMatcher, hashed_value
+from node.messaging.routing.matching import (
+    BINDINGS_PER_STEP,
+    DirectMatcher,
+    ExchangeIndex,
+    HeadersMatcher,
+    Matcher,
+    StepBudget,
+    TopicMatcher,
+)
+from node.messaging.routing.paced_work import PacedWork, Steps
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.routing.model import (
+    DEFAULT_EXCHANGE,
+    ExchangeKind,
+    StoredBinding,
+    StoredExchange,
+)
+from node.store.metadata.topics.names import escape
+from quorumq.v1.records_pb2 import Header, Record
+
+KEYS_MAX = 1_000  # of one message
+STEPS_MAX = 250_000  # of one published message; see StepBudget
+# Counts the keys and the queues of the cached routes.
+CACHED_ITEMS_MAX = 50_000
+# These are the estimated costs of visiting an exchange and of looking up a queue.
+_EXCHANGE_US = 5
+_QUEUE_US = 8
+
+Headers = Callable[[], Iterable[Header]]
+LazyRecord = Callable[[], Record]  # It need not have its value.
+
+_MATCHERS: dict[ExchangeKind, Callable[[], Matcher]] = {
+    ExchangeKind.DIRECT: DirectMatcher,
+    ExchangeKind.TOPIC: TopicMatcher,
+    ExchangeKind.HEADERS: HeadersMatcher,
+    ExchangeKind.CONSISTENT_HASH: HashMatcher,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class RoutedQueue:
+    """Describes a replicated queue by `topic_id`, or a queue in a node's memory by `target`."""
+
+    name: str
+    # ACL entries refer to this topic name. It is empty for a reply address.
+    resource: str
+    subscription: str | None = None
+    topic_id: str = ""
+    target: TransientTarget | None = None
+    is_delayed: bool = False  # Every path to it passes a delayed exchange.
+
+    @property
+    def storage_id(self) -> str:
+        return self.topic_id if self.target is None else self.target.storage_id
+
+
+class Route:
+    """Lists the queues that receive a message. Instances are shared and must not be changed."""
+
+    __slots__ = (
+        "delayed",
+        "destinations",
+        "exchange",
+        "extra_copies",
+        "field",
+        "is_routed",
+        "targets",
+        "topic_ids",
+    )
+
+    def __init__(self, exchange: StoredExchange, destinations: Sequence[RoutedQueue]) -> None:
+        self.exchange = exchange
+        self.destinations = destinations
+        self.is_routed = bool(destinations)
+        # Queues that share a topic all see the one copy in it.
+        self.topic_ids = tuple({one.topic_id: None for one in destinations if one.topic_id})
+        self.targets = tuple(one.target for one in destinations if one.target is not None)
+        self.extra_copies = max(0, len(self.topic_ids) + len(self.targets) - 1)
+        self.field = exchange_field(exchange.name)
+        # These are the storage ids of the copies that get the delay of the message's header.
+        self.delayed = {one.storage_id for one in destinations if one.is_delayed}
+        if self.delayed:
+            self.delayed -= {one.storage_id for one in destinations if not one.is_delayed}
+
+
+_HEADERS_PER_STEP, _HEADER_US = 100, 5
+
+
+class _Message:
+    """Gives exchanges the parts of a message, and notes whether they read more than its keys."""
+
+    __slots__ = ("_headers", "_pairs", "_record", "is_cacheable", "keys")
+
+    def __init__(self, keys: Sequence[str], headers: Headers, record: LazyRecord) -> None:
+        self.keys = tuple(dict.fromkeys(keys))
+        self.is_cacheable = True
+        self._headers = headers
+        self._record = record
+        self._pairs: dict[Pair, None] | None = None
+
+    def pairs(self) -> Steps[dict[Pair, None]]:
+        if self._pairs is None:
+            self.is_cacheable, headers, pairs = False, iter(self._headers()), dict[Pair, None]()
+            while part := list(islice(headers, _HEADERS_PER_STEP)):
+                pairs.update(pairs_of(part))
+                if len(part) == _HEADERS_PER_STEP:
+                    yield _HEADER_US * _HEADERS_PER_STEP
+            self._pairs = pairs
+        return self._pairs
+
+    def hashed_by(self, exchange: StoredExchange) -> bytes:
+        if exchange.hash_header or exchange.hash_property:
+            self.is_cacheable = False
+        return hashed_value(exchange, self.keys[0], self._headers, self._record)
+
+
+class ExchangeRouter:
+    """Caches the routes that do not depend on headers, until the catalog changes."""
+
+    def __init__(
+        self,
+        catalog: TopicCatalog,
+        queues: QueueDirectory,
+        transient: TransientDirectory,
+        work: PacedWork,
+    ) -> None:
+        self._work = work
+        self._catalog = catalog
+        self._queues = queues
+        self._transient = transient
+        self._version = 0
+        self._routes: dict[tuple[str, str, tuple[str, ...]], Route] = {}
+        self._cached_items = 0
+
+    def cached(self, namespace: str, exchange: str, keys: tuple[str, ...]) -> Route | None:
+        if self._version != self._catalog.version:
+            self._forget()
+        return self._routes.get((namespace, exchange, keys))
+
+    def route(
+        self,
+        namespace: str,
+        exchange: str,
+        keys: tuple[str, ...],
+        headers: Headers,
+        record: LazyRecord = Record,
+    ) -> Route | None:
+        """Returns None if the exchange is missing. The last two arguments are called on demand.
+
+        Raises NotQuick if the route takes more work than may be done at once.
+        """
+        return self.cached(namespace, exchange, keys) or self._work.quickly(
+            self._route(namespace, exchange, keys, _Message(keys, headers, record), math.inf)
+        )
+
+    async def resolve(
+        self,
+        namespace: str,
+        exchange: str,
+        keys: tuple[str, ...],
+        headers: Headers,
+        steps_max: float = math.inf,
+        record: LazyRecord = Record,
+    ) -> Route | None:
+        """Does the same for any route, as the work budget allows. Raises TooManySteps."""
+        return self.cached(namespace, exchange, keys) or await self._work.run(
+            self._route(namespace, exchange, keys, _Message(keys, headers, record), steps_max)
+        )
+
+    def _route(
+        self,
+        namespace: str,
+        exchange: str,
+        keys: tuple[str, ...],
+        message: _Message,
+        steps_max: float,
+    ) -> Steps[Route | None]:
+        version = self._catalog.version
+        if (first := self._catalog.exchange(namespace, exchange)) is None:
+            return None
+        queues = yield from self._walk(first, message, StepBudget(steps_max))
+        route = Route(first, queues)
+        if version != self._catalog.version:
+            return route
+        # A reply address may never be used again.
+        if message.is_cacheable and not any(target.is_mailbox for target in route.targets):
+            items = len(keys) + len(route.destinations)
+            if self._cached_items + items > CACHED_ITEMS_MAX:
+                self._forget()
+            self._cached_items += items
+            self._routes[namespace, exchange, keys] = route
+        return route
+
+    def queue(self, key: str) -> RoutedQueue | None:
+        """Returns the replicated or in-memory queue that has this key."""
+        if (replicated := self._queues.get(key)) is not None:
+            return _replicated(replicated)
+        if (transient := self._transient.get(key)) is not None:
+            return RoutedQueue(transient.name, key, target=transient)
+        return None
+
+    def _forget(self) -> None:
+        self._version, self._cached_items = self._catalog.version, 0
+        self._routes.clear()
+
+    def _walk(
+        self, first: StoredExchange, message: _Message, budget: StepBudget
+    ) -> Steps[list[RoutedQueue]]:
+        """Visits each exchange once, which ends cycles, and lists each queue once.
+
+        Delayed exchanges are left for last, so that a path without a delay takes precedence.
+        """
+        found, seen = dict[str, RoutedQueue | None](), {first.name}
+        postponed: list[StoredExchange] = []
+        yield from self._follow([first], message, budget, found, seen, postponed)
+        prompt = len(found)
+        yield from self._follow(postponed, message, budget, found, seen, None)
+        return [
+            queue if place < prompt else replace(queue, is_delayed=True)
+            for place, queue in enumerate(found.values())
+            if queue is not None
+        ]
+
+    def _follow(
+        self,
+        exchanges: list[StoredExchange],
+        message: _Message,
+        budget: StepBudget,
+        found: dict[str, RoutedQueue | None],
+        seen: set[str],
+        postponed: list[StoredExchange] | None,
+    ) -> Steps[None]:
+        """Adds to `found` the queues behind the exchanges, but for those that it postpones."""
+        for exchange in exchanges:  # The list grows.
+            if exchange.is_delayed and postponed is not None:
+                postponed.append(exchange)
+                continue
+            namespace = exchange.namespace
+            yield _EXCHANGE_US
+            if exchange.name == DEFAULT_EXCHANGE:
+                for name in message.keys:
+                    key, queue = self._named(namespace, name)
+                    found[key] = queue
+                    yield _QUEUE_US
+                continue
+            bindings = yield from self._matching(exchange, message, budget)
+            following = [] if bindings else [*(exchange.alternate or exchange.default_alternate)]
+            for number, binding in enumerate(bindings, 1):
+                if not binding.queue_key:
+                    following.append(binding.destination)
+                elif binding.queue_key not in found:
+                    found[binding.queue_key] = self.queue(binding.queue_key)
+                    yield _QUEUE_US
+                if not number % BINDINGS_PER_STEP:
+                    yield BINDINGS_PER_STEP // 5
+            for name in following:
+                if name not in seen and (row := self._catalog.exchange(namespace, name)):
+                    seen.add(name)
+                    exchanges.append(row)
+                    yield 1
+
+    def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
+        try:
+            key = resource_of(namespace, name)
+        except RequestRefused:  # No queue can have this name.
+            return "", None
+        if (queue := self.queue(key)) is None and (target := reply_target(name)) is not None:
+            return name, RoutedQueue(name, "", target=target)
+        return key, queue
+
+    def _matching(
+        self, exchange: StoredExchange, message: _Message, budget: StepBudget
+    ) -> Steps[Sequence[StoredBinding]]:
+        source = exchange.namespace, exchange.name
+        bindings = self._catalog.bindings_from(*source)
+        if not bindings or exchange.kind is ExchangeKind.FANOUT:
+            return list(bindings.values())
+        index = self._catalog.binding_indexes.get(source)
+        if index is None:
+            index = ExchangeIndex(_MATCHERS[exchange.kind](), bindings)
+            self._catalog.binding_indexes[source] = index
+        assert isinstance(index, ExchangeIndex)
+        matcher = yield from index.completed()
+        if isinstance(matcher, HeadersMatcher):
+            return (yield from matcher.match((yield from message.pairs())))
+        if isinstance(matcher, HashMatcher):
+            return (yield from matcher.match(message.hashed_by(exchange)))
+        return (yield from matcher.match(message.keys, budget))
+
+
+def resource_of(namespace: str, name: str) -> str:
+    """Returns a queue's key, or the topic name that stands for an exchange in ACL entries.
+
+    Raises RequestRefused BAD_NAME.
+    """
+    return f"{namespace}/{escape(name)}"
+
+
+def _replicated(queue: NamedQueue) -> RoutedQueue:
+    return RoutedQueue(queue.name, queue.topic, queue.subscription, queue.topic_id)

@@ -1,0 +1,85 @@
+"""Puts the parts of routing together, and publishes the broker's own messages through exchanges."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from cluster.api import Cluster
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.rpc.call import HOLD_S, Deadline
+from node.delivery.dead_letters.routes import LetterCopy
+from node.delivery.queue.scheduling.budget import WorkBudget
+from node.log.produce.publisher import Publisher
+from node.messaging.queues.refused_copies import RefusedCopies
+from node.messaging.queues.replicated.directory import QueueDirectory
+from node.messaging.queues.transient.service import TransientQueues
+from node.messaging.routing.barrier import TopologyBarrier
+from node.messaging.routing.copies import CopySender, Failures, RoutedMessage
+from node.messaging.routing.paced_work import PacedWork
+from node.messaging.routing.router import ExchangeRouter, Route, RoutedQueue
+from node.messaging.routing.topology import RoutingTopology
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.routing.model import ExchangeKind, StoredExchange
+from quorumq.v1.records_pb2 import Record
+
+
+class RoutingCore:
+    """Serves one node. It checks no rights or quotas."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        partitions: PartitionRouter,
+        *,
+        publisher: Publisher,
+        transient: TransientQueues,
+        barrier: TopologyBarrier,
+        refused: RefusedCopies,
+        counters: NodeCounters,
+        budget: WorkBudget,
+        tasks: TaskGroup,
+    ) -> None:
+        self.work = PacedWork(budget)
+        self.catalog = catalog = partitions.catalog
+        queues, access = QueueDirectory(catalog), CatalogAccess(cluster.controller, catalog)
+        self.barrier = barrier
+        self.topology = RoutingTopology(
+            partitions, access, queues, transient.directory, barrier, tasks
+        )
+        self.router = ExchangeRouter(catalog, queues, transient.directory, self.work)
+        self.copies = CopySender(catalog, publisher, transient, refused, counters, self.work)
+
+    async def route_letter(
+        self, namespace: str, exchange: str, record: Record
+    ) -> Sequence[RoutedQueue]:
+        """Routes a dead letter by its subject and headers. The exchange may be internal or missing.
+
+        Raises RequestRefused.
+        """
+        if not self.barrier.is_current():
+            await self.barrier.catch_up(Deadline(HOLD_S))
+        keys = (record.subject,)
+        route = await self.router.resolve(
+            namespace, exchange, keys, lambda: record.headers, record=lambda: record
+        )
+        return () if route is None else route.destinations
+
+    async def pace(self, cost_us: int) -> None:
+        """Charges the work budget, and waits for a later iteration if that exhausts it."""
+        await self.work.run(cost for cost in (cost_us,))
+
+    async def copy_letters(
+        self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
+    ) -> Failures:
+        """Publishes dead letters to queues that `route_letter` has returned."""
+        stored = StoredExchange(namespace=namespace, name=exchange, kind=ExchangeKind.FANOUT)
+        routes: dict[int, Route] = {}
+        messages = []
+        for data, queues, has_dedup_id in copies:
+            if (route := routes.get(id(queues))) is None:
+                route = routes[id(queues)] = Route(stored, cast("Sequence[RoutedQueue]", queues))
+            messages.append(RoutedMessage(route, data, has_dedup_id))
+        return await self.copies.store(messages, Deadline(HOLD_S))

@@ -1,0 +1,275 @@
+"""Declares and deletes exchanges and bindings, and waits until every node routes by them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
+
+from cluster import features
+from cluster.controller.commands import CatalogCommand
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
+from node.messaging.queues.replicated.views import BrokerCall
+from node.messaging.queues.transient.directory import TransientDirectory
+from node.messaging.routing.arguments import check_match_mode
+from node.messaging.routing.barrier import TopologyBarrier
+from node.messaging.routing.hashing import check_weight
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.routing import commands as r
+from node.store.metadata.routing.model import (
+    DEFAULT_EXCHANGE,
+    RESERVED_PREFIX,
+    ExchangeKind,
+    StoredBinding,
+    StoredExchange,
+)
+
+# Every node applies a command in one turn of its event loop.
+_DROPPED_AT_ONCE_MAX = 500
+_RETRY_S = 1.0
+
+
+class _AlreadySo(Exception):
+    """Ends the retries of a catalog command that has become unnecessary."""
+
+
+class RoutingTopology:
+    """Writes nothing for a change that is already in effect. Methods raise RequestRefused."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        queues: QueueDirectory,
+        transient: TransientDirectory,
+        barrier: TopologyBarrier,
+        tasks: TaskGroup,
+    ) -> None:
+        self._catalog = access.catalog
+        self._router = router
+        self._access = access
+        self._queues = queues
+        self._transient = transient
+        self._barrier = barrier
+        self._tasks = tasks
+
+    async def refresh(self, deadline: Deadline) -> bool:
+        """Catches up with the controller. Returns False if it does not answer soon."""
+        await self._router.ensure_cluster_version(features.ROUTING)
+        return await self._access.fresh(deadline)
+
+    async def exchange(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange:
+        await self._router.ensure_cluster_version(features.ROUTING)
+        if not (self._barrier.is_current() and self._catalog.exchange(namespace, name)):
+            await self._access.current(deadline)
+        return self._existing(namespace, name)
+
+    async def declare(self, wanted: StoredExchange, deadline: Deadline) -> bool:
+        """Returns whether the exchange is new."""
+        if wanted.name == DEFAULT_EXCHANGE:
+            raise default_exchange_refusal()
+        if wanted.is_delayed or wanted.kind is ExchangeKind.CONSISTENT_HASH:
+            await self._router.ensure_cluster_version(features.PLUGIN_EXCHANGES)
+
+        def make() -> r.PutExchange | None:
+            current = self._catalog.exchange(wanted.namespace, wanted.name)
+            if current is not None:
+                _refuse_other_settings(wanted, current)
+                if wanted.default_alternate in ((), current.default_alternate):
+                    return None
+            _refuse_reserved(wanted.name)
+            return r.PutExchange(exchange=wanted)
+
+        return await self._change(make, deadline) > 0
+
+    async def delete(
+        self, namespace: str, name: str, deadline: Deadline, *, if_unused: bool
+    ) -> bool:
+        """Returns whether there was such an exchange."""
+        if name == DEFAULT_EXCHANGE:
+            raise default_exchange_refusal()
+        _refuse_reserved(name)
+        catalog = self._catalog
+
+        def bindings() -> Iterable[int]:
+            inward = catalog.bindings_to_exchange(namespace, name)
+            return chain(inward, catalog.bindings_from(namespace, name))
+
+        def make() -> r.DropExchange | None:
+            if (row := catalog.exchange(namespace, name)) is None:
+                return None
+            if if_unused and catalog.bindings_from(namespace, name):
+                text = f"exchange '{name}' in namespace '{namespace}' is in use"
+                raise RequestRefused("OPERATION_CONFLICT", text, violations=[("if_unused", text)])
+            return r.DropExchange(number=row.number, if_unused=if_unused)
+
+        if (
+            if_unused
+            or (first := catalog.exchange(namespace, name)) is None
+            or not _part(bindings())
+        ):
+            return await self._change(make, deadline) > 0
+
+        def exists() -> bool:
+            row = catalog.exchange(namespace, name)
+            return row is not None and row.number == first.number
+
+        async def finish() -> None:
+            await self._change(lambda: make() if exists() else None, Deadline(HOLD_S))
+
+        await self._delete_in_parts(exists, bindings, finish, deadline)
+        return True
+
+    async def delete_queue(
+        self, queue: NamedQueue, delete: Callable[[Call], Awaitable[None]], call: Call
+    ) -> None:
+        """Calls `delete`, which takes the queue's bindings with it, once few of them are left."""
+        catalog = self._catalog
+        bindings = partial(catalog.bindings_to_queue, queue.key)
+        if not _part(bindings()):
+            return await delete(call)
+        return await self._delete_in_parts(
+            lambda: catalog.subscription_by_id(queue.subscription_id) is not None,
+            bindings,
+            partial(delete, BrokerCall()),
+            Deadline.of(call),
+        )
+
+    async def _delete_in_parts(
+        self,
+        exists: Callable[[], bool],
+        bindings: Callable[[], Iterable[int]],
+        finish: Callable[[], Awaitable[None]],
+        deadline: Deadline,
+    ) -> None:
+        """Continues without its caller, so that nothing is left with only some of its bindings."""
+
+        def make() -> r.DropBindings | None:
+            numbers = _part(bindings()) if exists() else ()
+            return r.DropBindings(numbers=numbers) if numbers else None
+
+        async def delete() -> None:
+            while exists():
+                try:
+                    while make() is not None:
+                        await self._change(make, Deadline(HOLD_S))
+                    return await finish()
+                except RequestRefused:
+                    await asyncio.sleep(_RETRY_S)
+
+        with suppress(TaskGroupClosing):
+            task = self._tasks.start(delete(), name="delete in parts")
+            await asyncio.wait([task], timeout=deadline.left_s())
+            if task.done() and not task.cancelled():
+                return task.result()
+        raise RequestRefused("OUTCOME_UNKNOWN", "the deletion has begun, but is not complete")
+
+    async def bind(
+        self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]
+    ) -> int:
+        """Returns the number of new bindings. `check` sees the catalog that each attempt uses."""
+
+        def make() -> r.AddBindings | None:
+            check()
+            known = self._catalog.binding_by_identity
+            rows = tuple(self._resolved(row) for row in bindings if row.identity not in known)
+            keys = (row.queue_key for row in rows if row.queue_key and not row.subscription_id)
+            objects = tuple(self._catalog.objects[QUEUE_KIND, key].number for key in keys)
+            return r.AddBindings(bindings=rows, queue_objects=objects) if rows else None
+
+        return await self._change(make, deadline)
+
+    async def unbind(
+        self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]
+    ) -> int:
+        """Returns how many of the bindings existed. `check` is called as in `bind`."""
+
+        def make() -> r.DropBindings | None:
+            check()
+            known = self._catalog.binding_by_identity
+            numbers = tuple(known[row.identity].number for row in bindings if row.identity in known)
+            return r.DropBindings(numbers=numbers) if numbers else None
+
+        return await self._change(make, deadline)
+
+    def is_exclusive(self, key: str) -> bool:
+        return self._transient.get(key) is not None
+
+    async def _change(self, make: Callable[[], CatalogCommand | None], deadline: Deadline) -> int:
+        def required() -> CatalogCommand:
+            if (command := make()) is None:
+                raise _AlreadySo
+            return command
+
+        await self._router.ensure_cluster_version(features.ROUTING)
+        try:
+            count = (await self._access.command(required, r.TopologyChanged, deadline)).count
+        except _AlreadySo:
+            count = 0
+        # Even then, because the caller that made the same change may still be waiting for this.
+        await self._barrier.spread()
+        return count
+
+    def _resolved(self, row: StoredBinding) -> StoredBinding:
+        kind = self._existing(row.namespace, row.source).kind
+        if kind is ExchangeKind.HEADERS:
+            check_match_mode(row.arguments)
+        elif kind is ExchangeKind.CONSISTENT_HASH:
+            check_weight(row.routing_key)
+        if not row.queue_key:
+            self._existing(row.namespace, row.destination)
+        elif (queue := self._queues.get(row.queue_key)) is not None:
+            return replace(row, subscription_id=queue.subscription_id)
+        elif not self.is_exclusive(row.queue_key):
+            text = f"no queue '{row.destination}' in namespace '{row.namespace}'"
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+        return row
+
+    def _existing(self, namespace: str, name: str) -> StoredExchange:
+        if (row := self._catalog.exchange(namespace, name)) is None:
+            raise no_exchange(namespace, name)
+        return row
+
+
+def _part(bindings: Iterable[int]) -> tuple[int, ...]:
+    """Returns the bindings to drop next, or none if a deletion can take them all with it."""
+    numbers = tuple(islice(bindings, _DROPPED_AT_ONCE_MAX + 1))
+    return numbers[:-1] if len(numbers) > _DROPPED_AT_ONCE_MAX else ()
+
+
+def no_exchange(namespace: str, name: str) -> RequestRefused:
+    return RequestRefused("EXCHANGE_NOT_FOUND", f"no exchange '{name}' in namespace '{namespace}'")
+
+
+def default_exchange_refusal() -> RequestRefused:
+    return RequestRefused("PERMISSION_DENIED", "operation not permitted on the default exchange")
+
+
+def _refuse_reserved(name: str) -> None:
+    if name.startswith(RESERVED_PREFIX):
+        text = f"exchange name '{name}' has the reserved prefix '{RESERVED_PREFIX}'"
+        raise RequestRefused("PERMISSION_DENIED", text)
+
+
+def _refuse_other_settings(wanted: StoredExchange, current: StoredExchange) -> None:
+    if setting := wanted.difference(current):
+        how = f"received {_shown(wanted, setting)} but current is {_shown(current, setting)}"
+        text = f"inequivalent arg '{setting}' for exchange '{wanted.name}': {how}"
+        raise RequestRefused("ALREADY_EXISTS", text, violations=[(f"config.{setting}", how)])
+
+
+def _shown(exchange: StoredExchange, setting: str) -> str:
+    if setting == "alternate_exchange":
+        return f"'{exchange.alternate[0]}'" if exchange.alternate else "none"
+    if setting.startswith("hash_"):
+        return f"'{name}'" if (name := getattr(exchange, setting)) else "none"
+    value = exchange.kind.name if setting == "type" else getattr(exchange, f"is_{setting}")
+    return f"'{value}'".lower()

@@ -1,0 +1,102 @@
+"""Finds the times that match a cron expression."""
+
+from __future__ import annotations
+
+from calendar import monthrange
+from collections.abc import Collection
+from copy import copy
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from functools import lru_cache
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from cronsim import CronSim, CronSimError
+
+from node.base.rpc.errors import bad_request
+
+CRON_BYTES_MAX = 500
+# An expression with this prefix combines its two day fields as ActiveMQ does. It is stored.
+ACTIVEMQ_PREFIX = "activemq:"
+_ZONE_LENGTH_MAX = 64
+_FIELDS = 5
+
+
+def next_match_ms(expression: str, time_zone: str, after_ms: int) -> int:
+    """Returns the first later match, or 0 if 50 years have none. Raises RequestRefused."""
+    standard = expression.removeprefix(ACTIVEMQ_PREFIX)
+    if len(standard.encode()) > CRON_BYTES_MAX:
+        raise bad_request("timing.cron", f"may have {CRON_BYTES_MAX} bytes")
+    zone = _zone(time_zone)
+    matches, after = copy(_parsed(standard, zone)), datetime.fromtimestamp(after_ms // 1000, zone)
+    if standard != expression:
+        if time_zone or min(matches.days) < 1 or not _numbers(matches.weekdays):
+            raise bad_request("timing.cron", f"takes no time zone, L or # after {ACTIVEMQ_PREFIX}")
+        return int(_activemq_match(matches, after).timestamp()) * 1000
+    matches.dt = after if matches.fixup_tz is None else after.replace(tzinfo=None)
+    # During an hour that the clocks repeat, a fixed time refers to the first pass.
+    times_ms = (int(match.timestamp()) * 1000 for match in matches)
+    return next((at_ms for at_ms in times_ms if at_ms > after_ms), 0)
+
+
+@lru_cache(maxsize=64)
+def _parsed(expression: str, zone: tzinfo) -> CronSim:
+    """Parsing a long expression costs more than a search, and a schedule may need many in a row."""
+    fields = ["*" if field == "?" else field for field in expression.split()]
+    if len(fields) != _FIELDS:
+        text = "needs five fields: minute, hour, day of the month, month and day of the week"
+        raise bad_request("timing.cron", text)
+    try:
+        return CronSim(" ".join(fields), datetime.fromtimestamp(0, zone))
+    except CronSimError as error:
+        raise bad_request("timing.cron", f"{str(error).lower()} in {expression!r}") from None
+
+
+def _activemq_match(fields: CronSim, after: datetime) -> datetime:
+    """ActiveMQ requires neither one day field nor both to match. It takes a step toward a day that
+    matches both, moves on to a listed month, takes another step, and accepts the day it reaches."""
+    start = after + timedelta(minutes=1)
+    later = (
+        time(hour, minute)
+        for hour in sorted(fields.hours)
+        if hour >= start.hour
+        for minute in sorted(fields.minutes)
+        if (hour, minute) >= (start.hour, start.minute)
+    )
+    today = next(later, None)
+    day = _step(fields, start.date() + timedelta(days=today is None))
+    if months := _distance(day.month, fields.months, 12):
+        years, month = divmod(day.month - 1 + months, 12)
+        day = date(day.year + years, month + 1, 1)
+    day = _step(fields, day)
+    if today is not None and day == start.date():
+        return datetime.combine(day, today, UTC)
+    return datetime.combine(day, time(min(fields.hours), min(fields.minutes)), UTC)
+
+
+def _step(fields: CronSim, day: date) -> date:
+    """Returns the nearest day that satisfies a day field which this day does not."""
+    weekdays = [weekday % 7 for weekday in _numbers(fields.weekdays)]
+    distances = (
+        _distance(day.isoweekday() % 7, weekdays, 7),
+        _distance(day.day, fields.days, monthrange(day.year, day.month)[1]),
+    )
+    return day + timedelta(days=min(filter(None, distances), default=0))
+
+
+def _distance(current: int, values: Collection[int], cycle: int) -> int:
+    return min((one for one in values if one >= current), default=min(values) + cycle) - current
+
+
+def _numbers(values: Collection[object]) -> list[int]:
+    """Returns the values of a field, or none if it has others than plain numbers."""
+    numbers = [one for one in values if isinstance(one, int)]
+    return numbers if len(numbers) == len(values) else []
+
+
+def _zone(name: str) -> tzinfo:
+    if not name:
+        return UTC
+    try:
+        return ZoneInfo(name[: _ZONE_LENGTH_MAX + 1])
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        text = f"{name[:_ZONE_LENGTH_MAX]!r} is not an IANA time zone, such as Europe/Paris"
+        raise bad_request("timing.time_zone", text) from None

@@ -1,0 +1,85 @@
+"""Finds the schedules in this node's catalog, and decodes each revision once."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from node.messaging.schedules.timeline import next_at_ms
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import SCHEDULE_KIND, StoredObject
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.schedules_pb2 import StoredSchedule
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Schedule:
+    """Holds one revision of a schedule. Instances are shared, so `stored` must not be modified."""
+
+    row: StoredObject
+    stored: StoredSchedule
+    topic: str
+    subscription: str  # It is empty unless the target is a queue.
+    creator: str
+    next_at_ms: int  # 0 means that it has finished.
+    planned_at_ms: int
+    blocked_at_ms: int
+    is_pending: bool  # The transaction that creates it is not known to have committed.
+
+    def replaced_by(self, stored: StoredSchedule, request_id: int) -> PutObject:
+        row = self.row
+        return PutObject(
+            kind=row.kind,
+            name=row.name,
+            value=stored.SerializeToString(),
+            revision=row.revision,
+            topic_id=row.topic_id,
+            subscription_id=row.subscription_id,
+            request_id=request_id,
+        )
+
+
+class ScheduleDirectory:
+    """A schedule's key is its namespace with its escaped id."""
+
+    def __init__(self, catalog: TopicTables) -> None:
+        self._catalog = catalog
+        self._version = 0
+        self._schedules: dict[str, Schedule] = {}
+
+    def get(self, key: str) -> Schedule | None:
+        row = self._catalog.object_by_name(SCHEDULE_KIND, key)
+        return None if row is None else self.decode(row)
+
+    def all(self) -> Mapping[str, Schedule]:
+        """Returns a snapshot by key, which includes pending and recently finished schedules."""
+        if self._version != self._catalog.version:
+            rows = self._catalog.objects_of(SCHEDULE_KIND)
+            self._schedules = {row.name: one for row in rows if (one := self.decode(row))}
+            self._version = self._catalog.version
+        return self._schedules
+
+    def decode(self, row: StoredObject) -> Schedule | None:
+        if (known := self._schedules.get(row.name)) is not None and known.row is row:
+            return known
+        # Only a restore can store an unchecked value, or one without a topic.
+        try:
+            stored = StoredSchedule.FromString(row.value)
+        except DecodeError:
+            return None
+        if (topic := self._catalog.topic_by_id(row.topic_id)) is None:
+            return None
+        subscription = self._catalog.subscription_by_id(row.subscription_id)
+        return Schedule(
+            row,
+            stored,
+            topic=topic.name,
+            subscription=subscription.name if subscription else "",
+            creator=stored.creator.name,
+            next_at_ms=next_at_ms(stored.progress),
+            planned_at_ms=stored.progress.planned_at_ms,
+            blocked_at_ms=stored.progress.blocked_at_ms,
+            is_pending=bool(stored.awaited_session),
+        )

@@ -1,0 +1,171 @@
+"""Publishes the due occurrences of one schedule, and then records its progress.
+
+The schedule names the transaction that stores its next occurrences. The coordinator runs that
+transaction at most once and remembers its outcome, so any node can repeat a round at any point.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from node.base.counters import NodeCounters
+from node.base.records.batches import batch_of
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.messaging.schedules.directory import Schedule
+from node.messaging.schedules.occurrences import batch_count_max, occurrence
+from node.messaging.schedules.pending import PENDING_MS_MAX
+from node.messaging.schedules.service import ScheduleService
+from node.messaging.schedules.timeline import Timeline, is_corrected, next_at_ms
+from node.messaging.transactions.coordinators import Caller
+from node.messaging.transactions.service import TransactionService
+from node.partition.coordinator import rows
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.schedule_sessions import schedule_session
+from node.v1.schedules_pb2 import ScheduleProgress, StoredSchedule
+from quorumq.v1 import transactions_pb2 as pb
+from quorumq.v1.errors_pb2 import REASON_NO_LEADER, Error
+from quorumq.v1.records_pb2 import RecordBatch
+
+# Checks and charges a batch of this size for the schedule's creator, or raises RequestRefused.
+Admit = Callable[[Schedule, int], None]
+
+# Listings of transactions show this as the principal.
+PRINCIPAL = "$schedules"
+_STEP_S = 5.0
+_ERROR_BYTES_MAX = 400
+
+
+class RoundRunner:
+    """Holds no state, so rounds of the same schedule may overlap on different nodes."""
+
+    def __init__(
+        self,
+        service: ScheduleService,
+        access: CatalogAccess,
+        transactions: TransactionService,
+        *,
+        admit: Admit,
+        wall_ms: Callable[[], int],
+        counters: NodeCounters,
+    ) -> None:
+        self._service = service
+        self._access = access
+        self._transactions = transactions
+        self._admit = admit
+        self._wall_ms = wall_ms
+        self._counters = counters
+
+    async def run(self, schedule: Schedule) -> bool:
+        """Returns False if the schedule is blocked or still pending. Raises RequestRefused."""
+        # A node that is cut off from the controller must not publish for a cancelled schedule.
+        await self._access.current(Deadline(_STEP_S))
+        if not self._service.is_current(schedule):
+            return True
+        if schedule.is_pending:
+            is_abandoned = abs(self._wall_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
+            return await self._service.resolve(schedule, Deadline(_STEP_S), aborts=is_abandoned)
+        before = schedule.stored.progress
+        try:
+            progress = await self._advance(schedule)
+        except Exception as failure:  # One schedule must not stop the others.
+            progress = self._blocked(before, refused_of(failure).error)
+        if progress != before and await self._record(schedule, progress):
+            counters = self._counters
+            counters.schedule_occurrences += progress.published_count - before.published_count
+            counters.schedule_skipped_occurrences += progress.skipped_count - before.skipped_count
+        return not progress.blocked_at_ms
+
+    async def _advance(self, schedule: Schedule) -> ScheduleProgress:
+        """Ends the schedule's transaction, and returns the progress that follows from that."""
+        stored = schedule.stored
+        unchanged = Timeline(stored.timing, stored.progress)
+        advanced = Timeline(stored.timing, stored.progress)
+        batch = batch_of(
+            [occurrence(stored, *advanced.take()) for _ in range(stored.progress.batch_count)]
+        )
+        step = pb.TransactRequest(number=stored.progress.transaction)
+        now_ms = self._wall_ms()
+        skips = not stored.progress.has_skipped and unchanged.has_missed(now_ms)
+        if skips or is_corrected(schedule.planned_at_ms, now_ms):
+            # An earlier round may have committed it, which the answer to an abort reveals.
+            step.end = pb.TRANSACTION_END_ABORT
+        else:
+            self._admit(schedule, len(batch))
+            step.end = pb.TRANSACTION_END_COMMIT
+            records = step.records.add(topic=schedule.topic, topic_id=schedule.row.topic_id)
+            records.batch.CopyFrom(RecordBatch.FromString(batch))
+        caller = Caller(schedule_session(schedule.row), PRINCIPAL)
+        try:
+            response = await self._transactions.steps.transact(caller, step, (), Deadline(_STEP_S))
+        except RequestRefused as refused:
+            return await self._after_failure(caller, stored.progress, refused)
+        is_committed = response.state in rows.COMMITS
+        timeline = advanced if is_committed else unchanged
+        if is_committed:
+            timeline.progress.ClearField("blocked")
+            timeline.progress.blocked_at_ms = 0
+        return self._plan_next(schedule, timeline, has_published=is_committed)
+
+    async def _after_failure(
+        self, caller: Caller, before: ScheduleProgress, refused: RequestRefused
+    ) -> ScheduleProgress:
+        """Keeps the transaction's number, unless that transaction is known to have ended."""
+        if refused.reason == "TRANSACTION_ABORTED":
+            progress = self._blocked(before, _cause_of(refused.error))
+            # A single occurrence may fit where the batch did not.
+            progress.transaction, progress.batch_count = before.transaction + 1, 1
+            return progress
+        progress = self._blocked(before, refused.error)
+        if refused.reason == "OUTCOME_UNKNOWN" and not refused.error.retriable:
+            inspector = self._transactions.inspector
+            row = (await inspector.one(caller.key, "", lambda _: True, Deadline(_STEP_S))).row
+            if any(commit.number > before.transaction for commit in row.commits):
+                # A forced recovery has set the catalog back. Nothing says which occurrences the
+                # later transactions have stored, so they are repeated rather than lost.
+                progress.transaction = row.transaction.client.number + 1
+        return progress
+
+    def _plan_next(
+        self, schedule: Schedule, timeline: Timeline, *, has_published: bool
+    ) -> ScheduleProgress:
+        now_ms, progress = self._wall_ms(), timeline.progress
+        timeline.plan(now_ms)
+        has_skipped = progress.skipped_count > schedule.stored.progress.skipped_count
+        progress.has_skipped = has_skipped and not (has_published or timeline.has_missed(now_ms))
+        topic = self._access.catalog.topic_by_id(schedule.row.topic_id)
+        count_max = batch_count_max(schedule.stored, topic) if topic else 1
+        progress.batch_count = max(1, timeline.count_due(now_ms, count_max))
+        progress.transaction += 1
+        return progress
+
+    def _blocked(self, before: ScheduleProgress, error: Error) -> ScheduleProgress:
+        """Keeps the first error of each reason, so that a repeated refusal needs no write."""
+        progress = ScheduleProgress()
+        progress.CopyFrom(before)
+        if progress.blocked.reason != error.reason:
+            message = error.message.encode()[:_ERROR_BYTES_MAX].decode(errors="ignore")
+            progress.blocked.CopyFrom(Error(reason=error.reason, message=message))
+            if error.HasField("limit"):
+                progress.blocked.limit.CopyFrom(error.limit)
+        progress.blocked_at_ms = progress.blocked_at_ms or self._wall_ms()
+        progress.has_skipped = False
+        return progress
+
+    async def _record(self, schedule: Schedule, progress: ScheduleProgress) -> bool:
+        stored = StoredSchedule()
+        stored.CopyFrom(schedule.stored)
+        stored.progress.CopyFrom(progress)
+        if not next_at_ms(progress):
+            stored.record = b""
+            if not stored.digest:  # No repeat of its creation can refer to it.
+                return await self._service.remove(schedule, Deadline(_STEP_S))
+        return await self._service.update(schedule, stored, Deadline(_STEP_S))
+
+
+def _cause_of(aborted: Error) -> Error:
+    cause = Error()
+    cause.CopyFrom(aborted)
+    cause.reason = aborted.cause or REASON_NO_LEADER
+    cause.message = aborted.message.removeprefix("the transaction was aborted: ")
+    return cause

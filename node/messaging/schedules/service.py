@@ -1,0 +1,247 @@
+"""Creates, lists and cancels schedules. It checks no rights."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable
+
+from cluster import features
+from cluster.api import RandomSource
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.messaging.queues.replicated.directory import QueueDirectory
+from node.messaging.schedules.cron import ACTIVEMQ_PREFIX
+from node.messaging.schedules.directory import Schedule, ScheduleDirectory
+from node.messaging.schedules.occurrences import check_accepted, stored_record
+from node.messaging.schedules.pending import outcome_of
+from node.messaging.schedules.timeline import first_progress
+from node.messaging.transactions.service import TransactionService
+from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import OBJECT_BYTES_MAX, SCHEDULE_KIND, StoredObject
+from node.store.metadata.partition_router import PartitionRouter, full_name, require_topic
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.names import escape
+from node.v1.schedules_pb2 import ScheduleCreator, StoredSchedule
+from quorumq.v1 import schedules_pb2 as pb
+
+ID_BYTES_MAX = 255
+# These count unfinished schedules. One principal can use half of each.
+SCHEDULES_MAX, SCHEDULES_BYTES_MAX = 10_000, 32 << 20
+# The progress grows by its running series and the error that blocks it.
+_PROGRESS_BYTES_MAX = 3_000
+
+
+def schedule_key(namespace: str, schedule_id: str) -> str:
+    """Raises RequestRefused."""
+    if not 1 <= len(schedule_id.encode()) <= ID_BYTES_MAX:
+        raise bad_request("schedule_id", f"must have 1 to {ID_BYTES_MAX} bytes")
+    return f"{namespace}/{escape(schedule_id)}"
+
+
+class ScheduleService:
+    """Its methods raise RequestRefused, with FEATURE_NOT_ENABLED while a node is too old."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        objects: ObjectStore,
+        transactions: TransactionService,
+        random: RandomSource,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.directory = ScheduleDirectory(router.catalog)
+        self.queues = QueueDirectory(router.catalog)
+        self._router = router
+        self._objects = objects
+        self._transactions = transactions
+        self._random = random
+        self._wall_ms = wall_ms
+        # By principal: before this version of the catalog, no limit can have been reached.
+        self._has_room_until: dict[str | None, int] = {}
+
+    async def create(
+        self,
+        request: pb.CreateScheduleRequest,
+        creator: ScheduleCreator,
+        deadline: Deadline,
+        *,
+        check: Callable[[Topic], None],
+        is_restricted: bool,
+        awaited_session: str = "",
+    ) -> tuple[Schedule, bool]:
+        """Returns the schedule, and whether it existed. The request has its namespace and a full
+        topic name. `check` sees the topic that stores the occurrences, and may refuse it. With
+        `awaited_session`, a new schedule is pending."""
+        if self._router.catalog.counters.machine_version < features.ACTIVEMQ_CRON:
+            request.timing.cron = request.timing.cron.removeprefix(ACTIVEMQ_PREFIX)
+        stored = self._new(request, creator, awaited_session)
+        key = schedule_key(request.namespace, stored.schedule_id)
+        found: list[Schedule] = []
+
+        def make(request_id: int) -> PutObject | None:
+            topic, subscription_id = self._target(request)
+            check(topic)
+            if (old := self.directory.get(key)) is not None:
+                found.append(old)
+                return None
+            check_accepted(stored, topic)
+            self._check_room(stored, creator.name if is_restricted else None)
+            return PutObject(
+                kind=SCHEDULE_KIND,
+                name=key,
+                value=stored.SerializeToString(),
+                revision=0,
+                topic_id=topic.topic_id,
+                subscription_id=subscription_id,
+                request_id=request_id,
+            )
+
+        version = features.PENDING_SCHEDULES if awaited_session else features.SCHEDULES
+        await self._router.ensure_cluster_version(version)
+        while (row := await self._objects.write(make, deadline)) is None:
+            if await self._is_repeat(found[-1], stored, deadline):
+                return found[-1], True
+        if (created := self.directory.decode(row)) is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "the target has just been deleted")
+        return created, False
+
+    async def unfinished(self, deadline: Deadline) -> Iterable[Schedule]:
+        """Uses this node's catalog as it is if the controller does not answer."""
+        await self._router.ensure_cluster_version(features.SCHEDULES)
+        await self._objects.refresh(deadline)
+        return (
+            one for one in self.directory.all().values() if one.next_at_ms and not one.is_pending
+        )
+
+    async def cancel(self, key: str, deadline: Deadline, check: Callable[[Schedule], None]) -> bool:
+        """Returns whether the schedule was unfinished. `check` may refuse the cancellation."""
+        was_running = False
+
+        def find() -> StoredObject | None:
+            nonlocal was_running
+            if (schedule := self.directory.get(key)) is None:
+                return None
+            check(schedule)
+            was_running = schedule.next_at_ms > 0
+            return schedule.row
+
+        await self._router.ensure_cluster_version(features.SCHEDULES)
+        return await self._objects.delete(find, deadline) and was_running
+
+    async def remove(self, schedule: Schedule, deadline: Deadline) -> bool:
+        """Deletes this revision of a schedule. Returns False if it has been replaced already."""
+
+        def find() -> StoredObject | None:
+            return schedule.row if self.is_current(schedule) else None
+
+        return await self._objects.delete(find, deadline)
+
+    async def update(self, schedule: Schedule, stored: StoredSchedule, deadline: Deadline) -> bool:
+        """Replaces this revision of a schedule. Returns False if it has been replaced already."""
+
+        def make(request_id: int) -> PutObject | None:
+            return schedule.replaced_by(stored, request_id) if self.is_current(schedule) else None
+
+        return await self._objects.write(make, deadline) is not None
+
+    async def resolve(self, schedule: Schedule, deadline: Deadline, *, aborts: bool) -> bool:
+        """Concludes a pending schedule. Returns False if its transaction may still commit, which
+        `aborts` prevents."""
+        key = schedule.stored.awaited_session
+        is_committed = await outcome_of(self._transactions, key, deadline, aborts=aborts)
+        if is_committed is not None:
+            await self.conclude(schedule, deadline, is_committed=is_committed)
+        return is_committed is not None
+
+    async def conclude(self, schedule: Schedule, deadline: Deadline, *, is_committed: bool) -> None:
+        """Puts a pending schedule into effect or deletes it, unless that has been done."""
+        if is_committed:
+            stored = StoredSchedule()
+            stored.CopyFrom(schedule.stored)
+            stored.awaited_session = ""
+            await self.update(schedule, stored, deadline)
+        else:
+            await self.remove(schedule, deadline)
+
+    def is_current(self, schedule: Schedule) -> bool:
+        row = self._router.catalog.object_by_name(SCHEDULE_KIND, schedule.row.name)
+        return row is not None and row.revision == schedule.row.revision
+
+    async def _is_repeat(self, old: Schedule, new: StoredSchedule, deadline: Deadline) -> bool:
+        """Returns whether `old` stands for `new`. Otherwise the creation has to be tried again."""
+        if old.is_pending and old.stored.awaited_session != new.awaited_session:
+            # A client repeats a transaction after a failover, and cannot wait for the timer.
+            await self.resolve(old, deadline, aborts=True)
+        elif old.stored.digest == new.digest:
+            return True
+        elif old.next_at_ms:
+            text = f"schedule {new.schedule_id!r} exists with other contents"
+            raise RequestRefused("ALREADY_EXISTS", text)
+        else:
+            # An overwritten object would keep its number, and with it its transactions' session.
+            await self.remove(old, deadline)
+        return False
+
+    def _new(
+        self, request: pb.CreateScheduleRequest, creator: ScheduleCreator, awaited_session: str
+    ) -> StoredSchedule:
+        if not request.HasField("record"):
+            raise bad_request("record", "is required")
+        stored = StoredSchedule(
+            schedule_id=request.schedule_id or f"{self._random.randrange(0, 1 << 128):032x}",
+            queue=request.queue,
+            timing=request.timing,
+            record=stored_record(request.record),
+        )
+        if request.schedule_id:
+            contents = stored.SerializeToString(deterministic=True)
+            stored.digest = hashlib.sha256(f"{request.topic} ".encode() + contents).digest()
+        stored.creator.CopyFrom(creator)
+        stored.awaited_session = awaited_session
+        stored.progress.CopyFrom(first_progress(request.timing, self._wall_ms()))
+        if (excess := stored.ByteSize() + _PROGRESS_BYTES_MAX - OBJECT_BYTES_MAX) > 0:
+            text = f"with its names and its creator's groups, it has {excess} bytes too many"
+            raise RequestRefused("RECORD_TOO_LARGE", f"the schedule is too large: {text}")
+        return stored
+
+    def _target(self, request: pb.CreateScheduleRequest) -> tuple[Topic, str]:
+        """Returns the topic, and the id of the subscription if the target is a queue."""
+        catalog = self._router.catalog
+        if request.HasField("topic"):
+            return require_topic(catalog, full_name(request.topic), None), ""
+        if (queue := self.queues.get(f"{request.namespace}/{escape(request.queue)}")) is None:
+            text = f"namespace {request.namespace} has no replicated queue {request.queue!r}"
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+        return require_topic(catalog, queue.topic, None), queue.subscription_id
+
+    def _check_room(self, stored: StoredSchedule, principal: str | None) -> None:
+        """Simultaneous calls can exceed these limits, but not those on all catalog objects."""
+        version = self._router.catalog.version
+        if version < self._has_room_until.get(principal, 0):
+            return
+        spare = SCHEDULES_MAX
+        running = [one for one in self.directory.all().values() if one.next_at_ms]
+        scopes = [("the cluster", "", 1, running)]
+        if principal is not None:
+            own = [one for one in running if one.creator == principal]
+            scopes.append((principal, "_per_principal", 2, own))
+        for owner, suffix, divisor, counted in scopes:
+            size = stored.ByteSize() + sum(len(one.row.value) for one in counted)
+            for name, unit, used, limit, step in (
+                ("schedules", "schedules", len(counted) + 1, SCHEDULES_MAX // divisor, 1),
+                (
+                    "schedule_bytes",
+                    "bytes of schedules",
+                    size,
+                    SCHEDULES_BYTES_MAX // divisor,
+                    OBJECT_BYTES_MAX,
+                ),
+            ):
+                if used > limit:
+                    text = f"{owner} may have {limit} {unit}: cancel some"
+                    raise RequestRefused("QUOTA", text, limit=(name + suffix, limit))
+                spare = min(spare, (limit - used) // step)
+        # Each version adds at most one schedule, so most calls need not count them all.
+        known = {name: until for name, until in self._has_room_until.items() if until > version}
+        self._has_room_until = known | {principal: version + spare}

@@ -1,0 +1,159 @@
+"""Computes the occurrences of a schedule from its timing and its progress, without I/O."""
+
+from __future__ import annotations
+
+from node.base.rpc.errors import bad_request, check_within
+from node.messaging.schedules.cron import next_match_ms
+from node.v1.schedules_pb2 import ScheduleProgress, ScheduleSeries
+from quorumq.v1.schedules_pb2 import ScheduleTiming
+
+ENDLESS = -1
+INTERVAL_MS_MAX = 3_650 * 86_400_000
+REPEAT_MAX = (1 << 53) - 1
+# A shorter period than this allows only a limited number of repeats.
+PERIOD_MS_MIN, RAPID_REPEAT_MAX = 100, 1_000
+CATCH_UP_MS = 86_400_000
+SERIES_MAX = 100
+# As in cron, time that goes back further than this was wrong, and nothing waits for it to return.
+CORRECTION_MS = 3 * 3_600_000
+# These bound the time that one call of `plan` or `count_due` takes.
+_SKIPS_PER_CALL, _SEARCHES_PER_CALL = 200, 50
+
+
+def first_progress(timing: ScheduleTiming, now_ms: int) -> ScheduleProgress:
+    """Returns the progress of a new schedule. Raises RequestRefused if the timing is not valid."""
+    check_within("timing.delay_ms", timing.delay_ms, 0, INTERVAL_MS_MAX)
+    check_within("timing.period_ms", timing.period_ms, 0, INTERVAL_MS_MAX)
+    check_within("timing.catch_up_ms", timing.catch_up_ms, 0, INTERVAL_MS_MAX)
+    check_within("timing.repeat", timing.repeat, 0, REPEAT_MAX)
+    if timing.endless and timing.repeat:
+        raise bad_request("timing.repeat", "cannot be combined with endless")
+    if timing.period_ms < PERIOD_MS_MIN and (timing.endless or timing.repeat > RAPID_REPEAT_MAX):
+        text = f"must be at least {PERIOD_MS_MIN} for more than {RAPID_REPEAT_MAX} repeats"
+        raise bad_request("timing.period_ms", text)
+    if timing.time_zone and not timing.cron:
+        raise bad_request("timing.time_zone", "applies only to a cron expression")
+    start_ms = now_ms
+    if timing.cron and not (start_ms := next_match_ms(timing.cron, timing.time_zone, now_ms)):
+        raise bad_request("timing.cron", f"{timing.cron!r} never matches")
+    return ScheduleProgress(
+        next_series_at_ms=start_ms + timing.delay_ms,
+        transaction=1,
+        batch_count=1,
+        planned_at_ms=now_ms,
+    )
+
+
+def next_at_ms(progress: ScheduleProgress) -> int:
+    """Returns when the next occurrence is due, or 0 if the schedule has finished."""
+    times_ms = (progress.next_series_at_ms, *(series.next_at_ms for series in progress.series))
+    return min(filter(None, times_ms), default=0)
+
+
+def is_corrected(earlier_ms: int, now_ms: int) -> bool:
+    """Returns whether the clocks have been set far back since they showed the earlier time."""
+    return now_ms < earlier_ms - CORRECTION_MS
+
+
+class Timeline:
+    """Moves through the occurrences in the order of their times, on a copy of the progress."""
+
+    def __init__(self, timing: ScheduleTiming, progress: ScheduleProgress) -> None:
+        self._timing = timing
+        self.progress = ScheduleProgress()
+        self.progress.CopyFrom(progress)
+        self._searches = 0  # for matches of the cron expression
+
+    def take(self) -> tuple[int, int]:
+        """Counts the next occurrence as published, and returns its number and its time."""
+        progress = self.progress
+        progress.last_at_ms = self._pass()
+        progress.published_count += 1
+        return progress.published_count + progress.skipped_count, progress.last_at_ms
+
+    def count_due(self, now_ms: int, count_max: int) -> int:
+        ahead, count = Timeline(self._timing, self.progress), 0
+        while count < count_max and 0 < next_at_ms(ahead.progress) <= now_ms:
+            ahead._pass()
+            count += 1
+            if ahead._searches >= _SEARCHES_PER_CALL:
+                break
+        return count
+
+    def plan(self, now_ms: int) -> None:
+        """Skips missed occurrences, or follows a correction of the clocks."""
+        timing, progress = self._timing, self.progress
+        if is_corrected(progress.planned_at_ms, now_ms):
+            shift_ms = now_ms - progress.planned_at_ms
+            for series in progress.series:
+                series.next_at_ms += shift_ms
+            if progress.next_series_at_ms:
+                progress.next_series_at_ms += shift_ms
+            if timing.cron:
+                self._plan_series(after_ms=now_ms)
+        progress.planned_at_ms = now_ms
+        self._skip_missed(now_ms)
+
+    def has_missed(self, now_ms: int) -> bool:
+        """Returns whether the next occurrence is to be skipped. The latest due one never is."""
+        is_late = 0 < next_at_ms(self.progress) < self._horizon_ms(now_ms)
+        if not is_late:
+            return False
+        ahead = Timeline(self._timing, self.progress)
+        ahead._pass()
+        return 0 < next_at_ms(ahead.progress) <= now_ms
+
+    def _skip_missed(self, now_ms: int) -> None:
+        """Skips missed occurrences. After very many cron matches, some remain for the next call."""
+        searches_max = self._searches + _SEARCHES_PER_CALL
+        for _ in range(_SKIPS_PER_CALL):
+            if self._searches >= searches_max or not self.has_missed(now_ms):
+                return
+            self._pass()
+            self.progress.skipped_count += 1
+            for series in self.progress.series:
+                self._leap(series, self._horizon_ms(now_ms))
+
+    def _horizon_ms(self, now_ms: int) -> int:
+        timing = self._timing
+        return now_ms - (timing.catch_up_ms if timing.HasField("catch_up_ms") else CATCH_UP_MS)
+
+    def _leap(self, series: ScheduleSeries, horizon_ms: int) -> None:
+        """Skips to the last occurrence of the series before the horizon."""
+        if series.next_at_ms >= horizon_ms:
+            return
+        period_ms = self._timing.period_ms
+        count = (horizon_ms - 1 - series.next_at_ms) // period_ms if period_ms else series.repeat
+        if series.repeat != ENDLESS:
+            count = min(count, series.repeat)
+            series.repeat -= count
+        series.next_at_ms += count * period_ms
+        self.progress.skipped_count += count
+
+    def _pass(self) -> int:
+        """Moves past the next occurrence, and returns its time."""
+        running, at_ms = self.progress.series, next_at_ms(self.progress)
+        assert at_ms, "the schedule has finished"
+        if all(series.next_at_ms != at_ms for series in running):
+            self._begin_series()
+        place, series = next(one for one in enumerate(running) if one[1].next_at_ms == at_ms)
+        if series.repeat:
+            series.next_at_ms += self._timing.period_ms
+            series.repeat = max(ENDLESS, series.repeat - 1)
+        else:
+            del running[place]
+        return at_ms
+
+    def _begin_series(self) -> None:
+        timing, progress = self._timing, self.progress
+        at_ms, progress.next_series_at_ms = progress.next_series_at_ms, 0
+        if len(progress.series) == SERIES_MAX:
+            del progress.series[0]
+        progress.series.add(next_at_ms=at_ms, repeat=ENDLESS if timing.endless else timing.repeat)
+        if timing.cron:
+            self._plan_series(after_ms=at_ms - timing.delay_ms)
+
+    def _plan_series(self, after_ms: int) -> None:
+        self._searches += 1
+        match_ms = next_match_ms(self._timing.cron, self._timing.time_zone, after_ms)
+        self.progress.next_series_at_ms = match_ms and match_ms + self._timing.delay_ms

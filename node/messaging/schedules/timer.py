@@ -1,0 +1,186 @@
+"""Starts the rounds of due schedules while this node leads the controller.
+
+Leadership only avoids wasted work: `rounds.py` is safe on any number of nodes at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from bisect import bisect_right
+from collections import Counter, deque
+from collections.abc import Collection
+from contextlib import suppress
+from operator import attrgetter
+from typing import NamedTuple, NoReturn
+
+from cluster.api import Cluster
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters, ScheduleGauges
+from node.base.rate_limit import TokenBucket
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.schedules.directory import Schedule
+from node.messaging.schedules.pending import GRACE_MS
+from node.messaging.schedules.rounds import RoundRunner
+from node.messaging.schedules.service import ScheduleService
+from node.messaging.schedules.timeline import is_corrected
+from node.store.metadata.objects.model import SCHEDULE_KIND
+from node.store.metadata.partition_router import PartitionRouter
+
+# A finished schedule stays this long, so that a repeat of its creation finds it.
+FINISHED_MS, FINISHED_MAX = 300_000, 10_000
+# Every node applies each round's write. One that is larger than _ROUND_BYTES counts as several.
+ROUNDS_PER_S, _ROUND_BYTES = 200, 8 << 10
+# A topic without a leader holds up its rounds, and must leave room for those of other topics.
+_WORKERS_MAX, _WORKERS_PER_TOPIC_MAX, _ROUNDS_PER_WORKER = 256, 16, 20
+_RETRY_S_MIN, RETRY_S_MAX = 0.1, 10.0
+# The wall clock can jump, and the leadership can move, without a change of the catalog.
+_LOOK_S = 0.25
+# Searches for due schedules are spaced, so that they take a bounded share of the event loop.
+_PAUSE_S, _PAUSE_S_PER_SCHEDULE = 0.005, 0.000_02
+
+_NEXT_AT, _MODIFIED_AT = attrgetter("next_at_ms"), attrgetter("row.modified_at_ms")
+
+
+class _Retry(NamedTuple):
+    at: float  # in the event loop's time
+    wait_s: float
+
+
+class ScheduleTimer:
+    """Exists on every node, and has no timer while the cluster has no schedules."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        service: ScheduleService,
+        rounds: RoundRunner,
+        counters: NodeCounters,
+        tasks: TaskGroup,
+    ) -> None:
+        self._cluster = cluster
+        self._catalog = router.catalog
+        self._service = service
+        self._rounds = rounds
+        self._counters = counters
+        self._tasks = tasks
+        self._now = asyncio.get_running_loop().time
+        self._rate = TokenBucket(ROUNDS_PER_S, ROUNDS_PER_S)
+        self._changed = asyncio.Event()
+        self._due: dict[str, deque[Schedule]] = {}  # by topic id, oldest first
+        self._running: set[int] = set()  # by the number of the object, like `_retries`
+        self._workers = Counter[str]()  # by topic id
+        self._retries: dict[int, _Retry] = {}
+        self._is_stopped = False
+        router.watch_catalog(self._changed.set)
+        tasks.start(self._run(), name="schedules")
+
+    def stop(self) -> None:
+        """Starts no more rounds. The next leader repeats those that are interrupted."""
+        self._is_stopped = True
+        self._due = {}
+
+    @property
+    def _is_responsible(self) -> bool:
+        controller = self._cluster.host.groups.get(CONTROLLER_GROUP_ID)
+        return controller is not None and controller.is_leader and not self._is_stopped
+
+    async def _run(self) -> NoReturn:
+        while True:
+            self._changed.clear()
+            schedules = self._service.directory.all() if self._is_responsible else {}
+            wake_at = self._now() + self._search(schedules.values())
+            if not (count := self._catalog.count_objects(SCHEDULE_KIND)):
+                await self._changed.wait()
+                continue
+            await asyncio.sleep(_PAUSE_S + count * _PAUSE_S_PER_SCHEDULE)
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(wake_at):
+                    await self._changed.wait()
+
+    def _search(self, schedules: Collection[Schedule]) -> float:
+        """Queues the due schedules, and returns the seconds until the next search."""
+        now_ms = self._cluster.time.now_ms()
+        pending = [
+            one
+            for one in schedules
+            if one.is_pending and abs(now_ms - one.planned_at_ms) >= GRACE_MS
+        ]
+        schedules = [one for one in schedules if not one.is_pending]
+        unfinished = [one for one in schedules if one.next_at_ms]
+        due = sorted((one for one in unfinished if one.next_at_ms <= now_ms), key=_NEXT_AT)
+        self._counters.schedules = ScheduleGauges(
+            count=len(unfinished),
+            blocked=sum(1 for one in due if one.blocked_at_ms),
+            overdue_ms=now_ms - due[0].next_at_ms if due else 0,
+        )
+        # These would wait until the clocks reach a time that has turned out to be wrong.
+        stranded = (
+            one
+            for one in schedules
+            if is_corrected(one.planned_at_ms, now_ms) and not 0 < one.next_at_ms <= now_ms
+        )
+        self._queue([*due, *stranded, *pending, *_expired(schedules, now_ms)])
+        later_ms = (one.next_at_ms - now_ms for one in unfinished if one.next_at_ms > now_ms)
+        return min(_LOOK_S, min(later_ms, default=math.inf) / 1000)
+
+    def _queue(self, due: list[Schedule]) -> None:
+        now, retries = self._now(), self._retries
+        self._due, self._retries = {}, {}
+        for schedule in due:
+            number = schedule.row.number
+            if (retry := retries.get(number)) is not None:
+                self._retries[number] = retry
+            if number not in self._running and (retry is None or retry.at <= now):
+                self._due.setdefault(schedule.row.topic_id, deque()).append(schedule)
+        room = _WORKERS_MAX - self._workers.total()
+        for topic_id, waiting in self._due.items():
+            count = min(len(waiting), _WORKERS_PER_TOPIC_MAX - self._workers[topic_id], room)
+            room -= count
+            for _ in range(count):
+                self._workers[topic_id] += 1
+                self._tasks.start(self._work(topic_id), name="schedule rounds")
+
+    async def _work(self, topic_id: str) -> None:
+        """It ends after a few rounds, so that the topics take turns if workers are scarce."""
+        try:
+            for _ in range(_ROUNDS_PER_WORKER):
+                if not (waiting := self._due.get(topic_id)):
+                    return
+                await self._run_round(waiting.popleft())
+        finally:
+            self._workers[topic_id] -= 1
+            if not self._workers[topic_id]:
+                del self._workers[topic_id]
+            self._changed.set()
+
+    async def _run_round(self, schedule: Schedule) -> None:
+        number, has_succeeded = schedule.row.number, False
+        if number in self._running:
+            return
+        self._running.add(number)
+        try:
+            self._rate.take(1 + len(schedule.row.value) // _ROUND_BYTES)
+            await asyncio.sleep(self._rate.wait_s())
+            with suppress(RequestRefused):  # The controller or a coordinator is unavailable.
+                if schedule.next_at_ms:
+                    has_succeeded = await self._rounds.run(schedule)
+                else:
+                    await self._service.remove(schedule, Deadline(HOLD_S))
+                    has_succeeded = True
+        finally:
+            self._running.remove(number)
+        earlier = self._retries.pop(number, None)
+        if not has_succeeded:
+            wait_s = min(RETRY_S_MAX, 2 * earlier.wait_s) if earlier else _RETRY_S_MIN
+            self._retries[number] = _Retry(self._now() + wait_s, wait_s)
+
+
+def _expired(schedules: Collection[Schedule], now_ms: int) -> list[Schedule]:
+    """Returns the finished schedules that are to be deleted."""
+    finished = sorted((one for one in schedules if not one.next_at_ms), key=_MODIFIED_AT)
+    old = bisect_right(finished, now_ms - FINISHED_MS, key=_MODIFIED_AT)
+    return finished[: max(old, len(finished) - FINISHED_MAX)]

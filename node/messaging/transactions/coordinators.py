@@ -1,0 +1,136 @@
+"""Sends commands to the coordinators from any node, and serves them on their leaders."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from cluster.api import ControllerUnavailable, RandomSource
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.transactions.driver import CoordinatorDriver
+from node.messaging.transactions.placement import CoordinatorPlacement
+from node.partition.coordinator import rows
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
+from node.store.metadata.topics.producer_ids import ProducerIds
+from node.store.replica.local import LocalReplica
+from node.v1 import transactions_pb2 as own
+
+# The leader holds a command this long. The router then sends it again, until its deadline.
+_WAIT_S = 1.0
+_POLL_S = 0.02
+_ENDED = {rows.COMMITTING: rows.COMMITTED, rows.ABORTING: rows.ABORTED}
+
+
+class Caller(NamedTuple):
+    """Names a row, and who uses it. Without a `principal`, ownership does not apply."""
+
+    key: str
+    principal: str = ""
+    overrides_owner: bool = False
+
+
+class Coordinators:
+    """Every command may be repeated, so a change of leader only delays it."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        placement: CoordinatorPlacement,
+        driver: CoordinatorDriver,
+        producer_ids: ProducerIds,
+        random: RandomSource,
+    ) -> None:
+        self.placement = placement
+        self._router = router
+        self._driver = driver
+        self._producer_ids = producer_ids
+        self._random = random
+        self._operation = router.offer(
+            "transaction.coordinate",
+            own.CoordinatorCommand,
+            own.CoordinatorReply,
+            self._serve,
+            changes=True,
+            relays=True,
+        )
+
+    def command(self, caller: Caller) -> own.CoordinatorCommand:
+        """Returns a command of a new attempt, for the caller to complete."""
+        return own.CoordinatorCommand(
+            key=caller.key,
+            principal=caller.principal,
+            overrides_owner=caller.overrides_owner,
+            attempt=self._random.randrange(1, 1 << 64),
+        )
+
+    async def ask(
+        self, command: own.CoordinatorCommand, deadline: Deadline, group_id: int = 0
+    ) -> own.CoordinatorReply:
+        """Asks the key's coordinator, or the given one. Raises RequestRefused."""
+        group_id = group_id or await self.placement.group_of(command.key, deadline)
+        reply = await self._router.ask(group_id, self._operation, command, deadline)
+        if reply.HasField("error"):
+            raise RequestRefused.from_error(reply.error)
+        return reply
+
+    async def _serve(
+        self, local: LocalReplica, command: own.CoordinatorCommand
+    ) -> own.CoordinatorReply:
+        deadline = Deadline(_WAIT_S)
+        while True:
+            reply = await self._apply(local, command)
+            ending = self._driver.ending(local, command.key)
+            if reply.verdict == rows.NEEDS_ID:
+                command.spare_producer_id = await self._new_producer_id()
+            elif reply.verdict != rows.WAIT:
+                break
+            elif not deadline.left_s():
+                raise LeaderNotReady(_obstacle(reply.transaction))
+            elif ending is None or ending.done():
+                await asyncio.sleep(_POLL_S)
+            else:
+                await asyncio.wait([ending], timeout=deadline.left_s())
+        transaction = reply.transaction
+        # Kafka's clients do not expect to read their records as soon as the commit returns.
+        waits = transaction.state in _ENDED and not command.HasField("decide")
+        if waits and ending is not None:
+            await asyncio.wait([ending], timeout=_WAIT_S)
+            if ending.done() and ending.result():
+                transaction.state = _ENDED[transaction.state]
+        return reply
+
+    async def _apply(
+        self, local: LocalReplica, command: own.CoordinatorCommand
+    ) -> own.CoordinatorReply:
+        """Writes to the log only if the command changes something."""
+        reply = self._preview(local, command)
+        # A deposed leader may answer a join with an ended transaction, whose records partitions
+        # refuse. Any other final answer must be current.
+        is_final = reply is not None and reply.verdict == rows.DONE
+        if is_final and not (command.HasField("join") and reply and not reply.HasField("error")):
+            await local.group.read_index()
+            reply = self._preview(local, command)
+        return await self._driver.propose(local, command) if reply is None else reply
+
+    def _preview(
+        self, local: LocalReplica, command: own.CoordinatorCommand
+    ) -> own.CoordinatorReply | None:
+        if self._driver.is_changing(command.key):
+            return None
+        stamp = local.store.stamp()
+        table = local.store.machine.coordinator
+        return table.preview(command, stamp.log_time_ms, stamp.wall_time_ms)
+
+    async def _new_producer_id(self) -> int:
+        try:
+            return await self._producer_ids.next(timeout_ms=int(_WAIT_S * 1000))
+        except ControllerUnavailable as error:
+            raise LeaderNotReady(str(error)) from error
+
+
+def _obstacle(transaction: own.CoordinatedTransaction) -> str:
+    name = rows.transaction_id(transaction.producer_id, transaction.number)
+    if transaction.state in rows.ENDING:
+        return f"transaction {name} is still ending, because one of its partitions is unavailable"
+    return f"transaction {name} waits for a running step or for a backup"

@@ -1,0 +1,229 @@
+"""Does the work that follows from the state of the coordinators that this node leads.
+
+It tells participants the decisions, aborts late and abandoned transactions, and removes idle rows.
+Nothing here is stored, so a new leader continues wherever its predecessor stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from typing import NoReturn
+
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.messaging.transactions.attempts import RunningAttempts
+from node.messaging.transactions.participants import Participants, ref_of
+from node.partition.commands import Coordinate, Coordinated
+from node.partition.coordinator import rows
+from node.partition.coordinator.table import BUCKETS
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.schedule_sessions import (
+    awaited_sessions,
+    may_be_awaited,
+    serves_schedule,
+)
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.replica.local import LocalReplica
+from node.v1 import transactions_pb2 as own
+from quorumq.v1.errors_pb2 import REASON_NO_LEADER
+
+TICK_S = 0.25
+_MARKER_S = 3.0
+_PROBE_MS = 1_000  # A step is checked when it has run this long, and then at this interval.
+_RETRY_S = 0.1
+_NOT_LED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown)
+
+
+class CoordinatorDriver:
+    """Serves one node. Each key belongs to one coordinator, so keys identify its work."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        participants: Participants,
+        attempts: RunningAttempts,
+        counters: NodeCounters,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._participants = participants
+        self._attempts = attempts
+        self._probed: dict[str, None] = {}
+        self._counters = counters
+        self._tasks = tasks
+        self._proposing: Counter[str] = Counter()
+        # By key and number. A future tells whether all participants know the decision.
+        self._endings: dict[tuple[str, int], asyncio.Future[bool]] = {}
+        self._exists = asyncio.Event()
+        router.watch_catalog(self._catalog_changed)
+        self._catalog_changed()
+        tasks.start(self._run(), name="transaction coordinators")
+
+    def is_changing(self, key: str) -> bool:
+        """Returns whether a command for this row has been proposed but not applied."""
+        return key in self._proposing
+
+    async def propose(
+        self, local: LocalReplica, command: own.CoordinatorCommand
+    ) -> own.CoordinatorReply:
+        """Raises the errors of `partition_router.propose`."""
+        self._proposing[command.key] += 1
+        try:
+            reply = await propose(
+                local, Coordinate(local.store.stamp(), command.SerializeToString())
+            )
+        finally:
+            self._proposing[command.key] -= 1
+            if not self._proposing[command.key]:
+                del self._proposing[command.key]
+        assert isinstance(reply, Coordinated), f"{reply}"
+        assert isinstance(reply.result, own.CoordinatorReply), f"{reply}"
+        self._count(local)
+        return reply.result
+
+    def _count(self, local: LocalReplica) -> None:
+        """Only the leader counts, so that sums over the nodes are right."""
+        counts, counters = local.store.machine.coordinator.take_counts(), self._counters
+        if local.store.leader_term:
+            counters.transactions_begun += counts.pop("begun", 0)
+            counters.transactions_committed += counts.pop("committed", 0)
+            aborted = counters.aborted_transactions
+            for reason, count in counts.items():
+                aborted[reason] = aborted.get(reason, 0) + count
+
+    def ending(self, local: LocalReplica, key: str) -> asyncio.Future[bool] | None:
+        """Returns the progress of ending the row's transaction, which this starts if it is due."""
+        table = local.store.machine.coordinator
+        if table.due_ms.get(key) != 0:
+            return None
+        transaction = table.row(key).transaction
+        if (ended := self._endings.get((key, transaction.number))) is None:
+            ended = asyncio.get_running_loop().create_future()
+            self._tasks.start(self._end(local, key, transaction, ended), name="end transaction")
+            self._endings[key, transaction.number] = ended
+        return ended
+
+    async def _end(
+        self,
+        local: LocalReplica,
+        key: str,
+        transaction: own.CoordinatedTransaction,
+        ended: asyncio.Future[bool],
+    ) -> None:
+        try:
+            is_committed = await self._tell_participants(local, key, transaction)
+            if is_committed is None:
+                return
+            # Waiters continue after the proposal below, so their next commands follow it in the
+            # log. They need not wait for it, unless only the participant knew the outcome.
+            if not transaction.is_delegated:
+                ended.set_result(True)
+            finish = own.FinishTransaction(number=transaction.number, is_committed=is_committed)
+            with suppress(*_NOT_LED):
+                await self.propose(local, own.CoordinatorCommand(key=key, finish=finish))
+        finally:
+            del self._endings[key, transaction.number]
+            if not ended.done():
+                ended.set_result(False)
+
+    async def _tell_participants(
+        self, local: LocalReplica, key: str, transaction: own.CoordinatedTransaction
+    ) -> bool | None:
+        """Returns whether any has committed, or None if another node has to continue."""
+        ref, commit = ref_of(key, transaction), transaction.state == rows.COMMITTING
+        remaining, is_committed = list(transaction.participants), False
+
+        async def tell(group_id: int) -> bool:
+            return await self._participants.end(group_id, ref, Deadline(_MARKER_S), commit=commit)
+
+        while self._router.led_here(local.group_id) is local:
+            answers = await ask_all(remaining, tell, comes_last=self._router.is_leaderless)
+            is_committed |= any(answer is True for answer in answers)
+            failed = (isinstance(answer, RequestRefused) for answer in answers)
+            remaining = [one for one, again in zip(remaining, failed, strict=True) if again]
+            if not remaining:
+                return is_committed
+            await asyncio.sleep(_RETRY_S)
+        return None
+
+    def _catalog_changed(self) -> None:
+        if self._router.catalog.transactions_topic() is not None:
+            self._exists.set()
+
+    async def _run(self) -> NoReturn:
+        await self._exists.wait()
+        bucket = 0
+        while True:
+            await asyncio.sleep(TICK_S)
+            topic, bucket = self._router.catalog.transactions_topic(), (bucket + 1) % BUCKETS
+            for group_id in topic.group_ids if topic else ():
+                if (local := self._router.local(group_id)) is not None:
+                    self._count(local)
+                if (local := self._router.led_here(group_id)) is not None:
+                    self._resume(local)
+                    self._expire(local, bucket)
+
+    def _resume(self, local: LocalReplica) -> None:
+        table = local.store.machine.coordinator
+        now_ms = local.store.stamp().log_time_ms if table.due_ms else 0
+        for key, due_ms in table.due_ms.items():
+            if not due_ms:
+                self.ending(local, key)
+            elif due_ms <= now_ms and not self.is_changing(key):
+                # Every command for a row first aborts its transaction if that is late.
+                check = own.CoordinatorCommand(key=key, await_outcome=own.AwaitOutcome())
+                self._tasks.start(self._attempt(local, check), name="transaction timeout")
+        for key, since_ms in table.running_ms.items():
+            if now_ms - since_ms >= _PROBE_MS and key not in self._probed:
+                self._tasks.start(self._probe(local, key), name="transaction probe")
+                self._probed[key] = None
+
+    async def _probe(self, local: LocalReplica, key: str) -> None:
+        transaction = local.store.machine.coordinator.row(key).transaction
+        attempt = transaction.running_attempt
+        try:
+            if not attempt or await self._attempts.is_running(transaction.running_node_id, attempt):
+                await asyncio.sleep(_PROBE_MS / 1000)
+                return
+            abort = own.AbortOpenTransaction(
+                number=transaction.number,
+                running_attempt=attempt,
+                cause=REASON_NO_LEADER,
+                message=f"its step {transaction.steps} was interrupted",
+            )
+            await self._attempt(local, own.CoordinatorCommand(key=key, abort=abort))
+        finally:
+            del self._probed[key]
+
+    def _expire(self, local: LocalReplica, bucket: int) -> None:
+        table = local.store.machine.coordinator
+        if not (found := list(table.rows_in(bucket))) or self.is_changing(""):
+            return
+        stamp = local.store.stamp()
+        now = table.circumstances("", stamp.log_time_ms, stamp.wall_time_ms)
+        idle = (row.key for row in found if rows.is_idle(row, now))
+        if keys := [key for key in idle if not serves_schedule(self._router.catalog, key)]:
+            self._tasks.start(self._forget(local, keys), name="transaction expiry")
+
+    async def _forget(self, local: LocalReplica, keys: list[str]) -> None:
+        """Spares the sessions that pending schedules name, which a stale catalog may not show."""
+        if doubtful := {key for key in keys if may_be_awaited(key)}:
+            if await self._access.fresh(Deadline(_MARKER_S)):
+                doubtful &= awaited_sessions(self._router.catalog)
+            keys = [key for key in keys if key not in doubtful]
+        if keys:
+            await self._attempt(local, own.CoordinatorCommand(expire=own.ExpireRows(keys=keys)))
+
+    async def _attempt(self, local: LocalReplica, command: own.CoordinatorCommand) -> None:
+        """If the command is lost, it is due again at a later tick."""
+        with suppress(*_NOT_LED):
+            await self.propose(local, command)
+            self.ending(local, command.key)

@@ -1,0 +1,57 @@
+"""Delays commits, so that a backup captures every transaction either whole or still open."""
+
+from __future__ import annotations
+
+import asyncio
+
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, check_within
+from node.base.rpc.fan_out import ask_each
+from node.messaging.transactions.coordinators import Coordinators
+from node.messaging.transactions.inspection import TransactionInspector
+from node.partition.coordinator import rows
+from node.v1 import transactions_pb2 as own
+
+HOLD_MS_MAX = 30_000
+_POLL_S = 0.02
+
+
+class CommitHolds:
+    """A hold is in the coordinators' logs, so it survives a failover. It ends by itself.
+
+    `holder` is a random number of 1 to 2^64-1. The methods raise RequestRefused.
+    """
+
+    def __init__(self, coordinators: Coordinators, inspector: TransactionInspector) -> None:
+        self._coordinators = coordinators
+        self._inspector = inspector
+
+    async def hold(self, holder: int, duration_ms: int, deadline: Deadline) -> bool:
+        """Returns when no transaction has committed in only some of its partitions. The result
+        tells whether there were coordinators to hold, and must be passed to `release`."""
+        check_within("duration_ms", duration_ms, 1, HOLD_MS_MAX)
+        if not await self._tell_all(holder, duration_ms, deadline):
+            return False
+        while True:
+            found, missing = await self._inspector.find(own.FindRowsRequest(), deadline)
+            if missing:
+                raise missing[0]
+            if all(one.row.transaction.state != rows.COMMITTING for one in found):
+                return True
+            if not deadline.left_s():
+                raise RequestRefused("NO_LEADER", "a commit waits for an unavailable partition")
+            await asyncio.sleep(_POLL_S)
+
+    async def release(self, holder: int, deadline: Deadline, *, was_held: bool) -> None:
+        """Raises OPERATION_CONFLICT unless commits have certainly been held until now."""
+        if was_held:
+            await self._tell_all(holder, 0, deadline)
+        elif await self._coordinators.placement.existing(deadline):
+            raise RequestRefused("OPERATION_CONFLICT", "the first transaction has begun meanwhile")
+
+    async def _tell_all(self, holder: int, duration_ms: int, deadline: Deadline) -> bool:
+        hold = own.HoldCommits(duration_ms=duration_ms)
+        command = own.CoordinatorCommand(attempt=holder, hold=hold)
+        group_ids = await self._coordinators.placement.existing(deadline)
+        await ask_each(group_ids, lambda one: self._coordinators.ask(command, deadline, one))
+        return bool(group_ids)

@@ -1,0 +1,193 @@
+"""Finds, describes and aborts transactions for operators."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import re
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.paging import PAGE_SIZE_MAX, after_of, page_size, token_of
+from node.messaging.transactions.coordinators import Caller, Coordinators
+from node.messaging.transactions.placement import group_among
+from node.partition.coordinator import rows
+from node.partition.coordinator.table import BUCKETS
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.local import LocalReplica
+from node.v1 import transactions_pb2 as own
+from quorumq.v1 import transactions_pb2 as pb
+
+_TRANSACTION_ID = re.compile(r"([1-9][0-9]{0,15})-([1-9][0-9]{0,15})")
+_ROWS_PER_TURN = 1_000
+_LIST_S = 3.0  # A listing leaves out a coordinator that takes longer.
+
+Visibility = Callable[[own.CoordinatorRow], bool]
+
+
+class Found(NamedTuple):
+    row: own.CoordinatorRow
+    participant_count: int
+    node_id: int
+
+
+class TransactionInspector:
+    """Reads the coordinators linearizably. Its methods raise RequestRefused."""
+
+    def __init__(self, router: PartitionRouter, coordinators: Coordinators) -> None:
+        self._router = router
+        self._coordinators = coordinators
+        self._find = router.offer(
+            "transaction.find", own.FindRowsRequest, own.FindRowsResponse, self._find_here
+        )
+
+    async def find(
+        self, query: own.FindRowsRequest, deadline: Deadline
+    ) -> tuple[list[Found], list[RequestRefused]]:
+        """Returns the rows by key, and the errors of the coordinators that did not answer."""
+        group_ids = await self._coordinators.placement.existing(deadline)
+        if query.key and group_ids:
+            group_ids = (group_among(group_ids, query.key),)
+        answers = await self._router.ask_all(group_ids, self._find, query, deadline)
+        found = [
+            Found(one.row, one.participant_count, answer.node_id)
+            for answer in answers
+            if not isinstance(answer, RequestRefused)
+            for one in answer.rows
+        ]
+        found.sort(key=lambda one: one.row.key)
+        return found, [answer for answer in answers if isinstance(answer, RequestRefused)]
+
+    async def page(
+        self, request: pb.ListTransactionsRequest, is_visible: Visibility, call: Call
+    ) -> pb.ListTransactionsResponse:
+        size, deadline = page_size(request.page_size), Deadline.of(call)
+        if request.older_than_ms < 0:
+            raise bad_request("older_than_ms", "is negative")
+        query = own.FindRowsRequest(
+            includes_idle=request.include_idle,
+            older_than_ms=request.older_than_ms,
+            id_prefix=request.prefix,
+            after_key=after_of(request.page_token) or "",
+            count_max=PAGE_SIZE_MAX + 1,
+        )
+        response = pb.ListTransactionsResponse()
+        shown: list[Found] = []
+        while len(shown) <= size:
+            found, missing = await self.find(query, Deadline(min(_LIST_S, deadline.left_s())))
+            response.unavailable_coordinators = max(response.unavailable_coordinators, len(missing))
+            shown += (one for one in found[: query.count_max] if is_visible(one.row))
+            if len(found) < query.count_max:
+                break
+            query.after_key = found[query.count_max - 1].row.key
+        response.transactions.extend(self.info(one, call) for one in shown[:size])
+        if len(shown) > size:
+            response.next_page_token = token_of(shown[size - 1].row.key)
+        return response
+
+    async def one(
+        self, key: str, transaction_id: str, is_visible: Visibility, deadline: Deadline
+    ) -> Found:
+        """Returns the row with this key, or else that of the unfinished transaction."""
+        query = own.FindRowsRequest(key=key, includes_idle=bool(key), with_participants=True)
+        if not key:
+            if (numbers := _TRANSACTION_ID.fullmatch(transaction_id)) is None:
+                raise bad_request("transaction_id", "must have the form PRODUCER-NUMBER")
+            query.producer_id, query.number = map(int, numbers.groups())
+        found, missing = await self.find(query, deadline)
+        if found and is_visible(found[0].row):
+            return found[0]
+        if missing and not found:
+            raise missing[0]
+        text = f"transactional id {key}" if key else f"unfinished transaction {transaction_id}"
+        raise RequestRefused("TRANSACTION_NOT_FOUND", f"there is no {text}")
+
+    async def abort(self, found: Found, deadline: Deadline) -> Found:
+        row, number = found.row, found.row.transaction.number
+        if rows.is_undecided(row.transaction):
+            command = self._coordinators.command(Caller(row.key))
+            command.abort.number, command.abort.message = number, "an operator aborted it"
+            latest = (await self._coordinators.ask(command, deadline)).transaction
+            if latest.number != number:
+                raise RequestRefused("OPERATION_CONFLICT", "the transaction has ended meanwhile")
+            row.transaction.CopyFrom(latest)
+        if row.transaction.state in rows.COMMITS and not row.is_unused:
+            raise RequestRefused("OPERATION_CONFLICT", "the transaction has committed")
+        is_finished = row.transaction.state not in rows.UNFINISHED
+        return found._replace(participant_count=0) if is_finished else found
+
+    def info(self, found: Found, call: Call) -> pb.TransactionInfo:
+        row, catalog = found.row, self._router.catalog
+        info = pb.TransactionInfo(
+            state=rows.EMPTY,
+            principal=row.owner,
+            producer_id=row.producer.producer_id,
+            epoch=row.producer.epoch,
+            timeout_ms=row.timeout_ms,
+            coordinator_node_id=found.node_id,
+        )
+        if not rows.is_session(row.key):
+            info.namespace, _, info.transactional_id = row.key.partition("/")
+        latest = row.transaction
+        if latest.state in rows.UNFINISHED or (latest.state and not row.is_unused):
+            info.transaction_id = rows.transaction_id(latest.producer_id, latest.number)
+            info.state = rows.OPEN if rows.is_undecided(latest) else latest.state
+            info.started_at_ms, info.timeout_ms = latest.started_ms, latest.timeout_ms
+            info.participant_count = found.participant_count
+            info.abort_reason = latest.abort_message
+        for place in map(catalog.place_of, latest.participants):
+            is_shown = place is not None and call.may_list(place[0])
+            topic, partition = place if place is not None and is_shown else ("", 0)
+            info.participants.add(topic=topic, partition=partition)
+        return info
+
+    async def _find_here(
+        self, local: LocalReplica, query: own.FindRowsRequest
+    ) -> own.FindRowsResponse:
+        await local.group.read_index()
+        table, now_ms = local.store.machine.coordinator, local.store.stamp().wall_time_ms
+        found: list[own.CoordinatorRow] = []
+        if query.key or not query.includes_idle:
+            keys = [query.key] if query.key else list(table.due_ms)
+            found += _matching(map(table.row, keys), query, now_ms)
+        else:
+            seen = 0
+            for bucket in range(BUCKETS):
+                candidates = list(table.rows_in(bucket))
+                found += _matching(candidates, query, now_ms)
+                if (seen := seen + len(candidates)) >= _ROWS_PER_TURN:
+                    found, seen = _first(found, query), 0
+                    await asyncio.sleep(0)
+        response = own.FindRowsResponse(
+            node_id=self._router.catalog.machine_of(self._router.node_id)
+        )
+        for row in _first(found, query):
+            count = len(row.transaction.participants)
+            if not query.with_participants:
+                del row.transaction.participants[:]
+            response.rows.add(row=row, participant_count=count)
+        return response
+
+
+def _first(found: list[own.CoordinatorRow], query: own.FindRowsRequest) -> list[own.CoordinatorRow]:
+    return heapq.nsmallest(query.count_max or len(found), found, key=lambda row: row.key)
+
+
+def _matching(
+    candidates: Iterable[own.CoordinatorRow], query: own.FindRowsRequest, now_ms: int
+) -> Iterable[own.CoordinatorRow]:
+    for row in candidates:
+        latest, is_named = row.transaction, not rows.is_session(row.key)
+        name = row.key.partition("/")[2] if is_named else ""
+        is_unfinished = latest.state in rows.UNFINISHED
+        if (
+            row.key > query.after_key
+            and (is_unfinished or (query.includes_idle and (is_named or query.key)))
+            and query.producer_id in (0, latest.producer_id)
+            and query.number in (0, latest.number)
+            and name.startswith(query.id_prefix)
+            and (not query.older_than_ms or 0 < latest.started_ms <= now_ms - query.older_than_ms)
+        ):
+            yield row

@@ -1,0 +1,105 @@
+"""Sends the commands of transactions, other than appends, to the partitions that take part."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from google.protobuf.empty_pb2 import Empty
+
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.partition.commands import (
+    EndTransaction,
+    PositionCommit,
+    StageInputs,
+    TransactionEnded,
+    TransactionRef,
+)
+from node.partition.coordinator.rows import is_session
+from node.partition.queues.turn import QueueAcks
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.v1 import command_pb2 as commands
+from node.v1 import transactions_pb2 as own
+
+
+def ref_of(key: str, transaction: own.CoordinatedTransaction) -> TransactionRef:
+    name = "" if is_session(key) else key.removeprefix("default/")
+    return TransactionRef(transaction.producer_id, transaction.number, transaction.started_ms, name)
+
+
+class Participants:
+    """Works on any node. Both calls may be repeated, and raise RequestRefused."""
+
+    def __init__(self, router: PartitionRouter) -> None:
+        self._router = router
+        self._stage = router.offer(
+            "transaction.stage", commands.StageInputs, Empty, self._stage_here, changes=True
+        )
+        self._end = router.offer(
+            "transaction.end",
+            commands.EndTransaction,
+            own.EndParticipantResponse,
+            self._end_here,
+            changes=True,
+            relays=True,
+        )
+
+    async def stage(
+        self,
+        group_id: int,
+        ref: TransactionRef,
+        acks: Sequence[QueueAcks],
+        positions: Sequence[PositionCommit],
+        deadline: Deadline,
+        *,
+        commits: bool,
+    ) -> None:
+        request = commands.StageInputs(
+            transaction=_message(ref),
+            acks=map(codec.acks_message, acks),
+            positions=map(codec.position_message, positions),
+            commits=commits,
+        )
+        await self._router.ask(group_id, self._stage, request, deadline)
+
+    async def end(
+        self, group_id: int, ref: TransactionRef, deadline: Deadline, *, commit: bool
+    ) -> bool:
+        """Returns whether the transaction has committed there. A deleted partition obeys."""
+        request = commands.EndTransaction(transaction=_message(ref), commit=commit)
+        try:
+            return (await self._router.ask(group_id, self._end, request, deadline)).is_committed
+        except RequestRefused:
+            if self._router.is_deleted(group_id):
+                return commit
+            raise
+
+    async def _stage_here(self, local: LocalReplica, request: commands.StageInputs) -> Empty:
+        acks = tuple(map(codec.acks_of, request.acks))
+        positions = tuple(map(codec.position_of, request.positions))
+        done_below = local.store.machine.done_below
+        if any(one.position < done_below(one.subscription_id) for one in positions):
+            local.moves_back()
+        ref = _ref(request.transaction)
+        await propose(
+            local, StageInputs(local.store.stamp(), ref, acks, positions, request.commits)
+        )
+        return Empty()
+
+    async def _end_here(
+        self, local: LocalReplica, request: commands.EndTransaction
+    ) -> own.EndParticipantResponse:
+        command = EndTransaction(local.store.stamp(), _ref(request.transaction), request.commit)
+        reply = await propose(local, command)
+        assert isinstance(reply, TransactionEnded), f"{reply}"
+        return own.EndParticipantResponse(is_committed=bool(reply.committed))
+
+
+def _message(ref: TransactionRef) -> commands.TransactionRef:
+    return commands.TransactionRef.FromString(codec.encode_transaction(ref))
+
+
+def _ref(message: commands.TransactionRef) -> TransactionRef:
+    return codec.decode_transaction(message.SerializeToString())

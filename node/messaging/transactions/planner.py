@@ -1,0 +1,212 @@
+"""Resolves the names in a step of a native transaction, and assigns its work to partitions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+
+from cluster.api import RandomSource
+from node.base.records.batches import RECORD_OVERHEAD_BYTES, batch_of
+from node.base.records.delay_header import delayed_copy
+from node.base.records.ingest import BatchRefused, ingest
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, refused_of
+from node.delivery.transaction_inputs import acks_by_partition
+from node.log.read.positions import PositionService
+from node.messaging.queues.refused_copies import RefusedCopies
+from node.messaging.routing.copies import COPY_BYTES, RoutedMessage
+from node.messaging.routing.refusals import is_valid
+from node.messaging.routing.router import Route
+from node.messaging.transactions.work import PlannedBatch, StepWork
+from node.partition.commands import PositionCommit
+from node.partition.coordinator.rows import TRANSACTION_BYTES_MAX
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.topic_settings import settings_of
+from quorumq.v1 import messaging_pb2 as messaging
+from quorumq.v1 import transactions_pb2 as pb
+
+_EXPANDED_BYTES_MAX = 256 << 20
+_BATCH_RECORDS_MAX, _BATCH_BYTES_MAX = 1_000, 1 << 20
+_MESSAGES_PER_TURN = 1_000
+
+_Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the place of the message
+
+
+class StepPlanner:
+    """Changes nothing. Its methods raise RequestRefused or BatchRefused."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        positions: PositionService,
+        refused: RefusedCopies,
+        random: RandomSource,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._positions = positions
+        self._refused = refused
+        self._random = random
+
+    async def plan(
+        self,
+        step: pb.TransactRequest,
+        messages: Sequence[RoutedMessage],
+        deadline: Deadline,
+        *,
+        drops_refused: bool,
+    ) -> StepWork:
+        """`messages` stand for the step's `publishes`, which the caller has routed. With
+        `drops_refused`, one that the settings of all its bound queues refuse is not an error."""
+        work = StepWork(self._random)
+        for number, records in enumerate(step.records):
+            if number:
+                await asyncio.sleep(0)
+            await self._add_records(work, records, f"records[{number}]", deadline)
+            if (
+                work.size > _EXPANDED_BYTES_MAX
+            ):  # Dividing a batch among partitions decompresses it.
+                text = f"the batches of a step may have {_EXPANDED_BYTES_MAX} bytes decompressed"
+                raise RequestRefused("BATCH_TOO_LARGE", text)
+        if messages:
+            refusals = await self._add_messages(work, messages)
+            self._check_refusals(messages, refusals, drops_refused=drops_refused)
+        for number, acks in enumerate(step.acks):
+            if number:
+                await asyncio.sleep(0)
+            await self._add_acks(work, acks, deadline)
+        for positions in step.positions:
+            await self._add_positions(work, positions, deadline)
+        return work
+
+    async def replan(self, stale: Sequence[PlannedBatch], deadline: Deadline) -> StepWork:
+        """Divides batches again whose topics have gained partitions."""
+        work = StepWork(self._random)
+        for batch in stale:
+            try:
+                topic = await self._router.next_epoch(batch.topic, deadline)
+            except RequestRefused as refused:
+                if batch.is_copy and refused.reason == "TOPIC_NOT_FOUND":
+                    continue
+                raise
+            work.split(topic, batch.data, is_copy=batch.is_copy)
+        return work
+
+    async def _add_records(
+        self, work: StepWork, records: pb.TransactionRecords, field: str, deadline: Deadline
+    ) -> None:
+        if not records.HasField("batch"):
+            raise bad_request(f"{field}.batch", "is required")
+        topic = await self._router.topic(records.topic, records.topic_id or None, deadline)
+        data = records.batch.SerializeToString()
+        if records.HasField("partition"):
+            topic = await self._router.with_partition(topic, records.partition, deadline)
+            self._router.group_id(topic, records.partition)
+            work.add(PlannedBatch(topic, records.partition, data, is_keyed=False))
+        else:
+            work.split(topic, data)
+
+    async def _add_acks(
+        self, work: StepWork, acks: messaging.AckRequest, deadline: Deadline
+    ) -> None:
+        topic = await self._router.topic(acks.topic, acks.topic_id or None, deadline)
+        subscription = await self._access.known_subscription(
+            topic, acks.subscription, acks.subscription_id or None, deadline
+        )
+        try:
+            found = acks_by_partition(self._router, topic, subscription, acks.settlements)
+        except RequestRefused as refused:
+            if refused.reason != "PARTITION_NOT_FOUND":
+                raise
+            topic = await self._router.latest(topic)
+            found = acks_by_partition(self._router, topic, subscription, acks.settlements)
+        for partition, of_queue in found.items():
+            work.of(self._router.group_id(topic, partition)).acks.append(of_queue)
+
+    async def _add_positions(
+        self, work: StepWork, request: messaging.CommitRequest, deadline: Deadline
+    ) -> None:
+        topic, subscription = await self._positions.check_commit(request, deadline)
+        for one in request.positions:
+            generation = one.generation if one.HasField("generation") else None
+            commit = PositionCommit(
+                subscription.subscription_id, one.position, generation, one.metadata
+            )
+            work.of(self._router.group_id(topic, one.partition)).positions.append(commit)
+
+    async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
+        copies: dict[str, list[tuple[int, bytes]]] = {}  # places and records, by topic id
+        size = 0
+        for place, (route, data, has_dedup_id) in enumerate(messages):
+            if has_dedup_id:
+                raise bad_request("dedup_id", "cannot be used in a transaction")
+            size += len(data) * len(route.destinations) + COPY_BYTES * route.extra_copies
+            if size > TRANSACTION_BYTES_MAX:
+                text = f"the copies of a transaction may have {TRANSACTION_BYTES_MAX} bytes"
+                limit = "transaction_bytes", TRANSACTION_BYTES_MAX
+                raise RequestRefused("QUOTA", text, limit=limit)
+            if route.targets:
+                in_memory = [one for one in route.destinations if one.target is not None]
+                work.transient.append(RoutedMessage(Route(route.exchange, in_memory), data))
+            record = data + route.field
+            delayed = delayed_copy(record) if route.delayed else record
+            for topic_id in route.topic_ids:
+                copy = delayed if topic_id in route.delayed else record
+                copies.setdefault(topic_id, []).append((place, copy))
+            if place % _MESSAGES_PER_TURN == _MESSAGES_PER_TURN - 1 or route.extra_copies > 100:
+                await asyncio.sleep(0)
+        refusals: _Refusals = {}
+        shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
+        for topic_id, of_topic in copies.items():
+            if (topic := self._router.catalog.topic_by_id(topic_id)) is None:
+                continue
+            for run in _runs(of_topic, settings_of(topic).limits.batch_bytes_max):
+                records = tuple(record for _, record in run)
+                batch = shared.get(records) or shared.setdefault(records, batch_of(records))
+                if _refusal(topic, batch) is None:
+                    work.split(topic, batch, is_copy=True)
+                else:
+                    for place, record in run:
+                        if (refused := _refusal(topic, alone := batch_of([record]))) is None:
+                            work.split(topic, alone, is_copy=True)
+                        else:
+                            refusals.setdefault(place, []).append((topic, refused))
+                await asyncio.sleep(0)
+        return refusals
+
+    def _check_refusals(
+        self, messages: Sequence[RoutedMessage], refusals: _Refusals, *, drops_refused: bool
+    ) -> None:
+        """As outside transactions, the settings of one bound queue do not fail the publisher."""
+        for place, by_topic in refusals.items():
+            route, data, _ = messages[place]
+            if route.exchange.name == DEFAULT_EXCHANGE:
+                raise by_topic[0][1]
+            for topic, refused in by_topic:
+                self._refused.add(topic.topic_id, topic.name, refused)
+            is_lost = len(by_topic) > route.extra_copies
+            if is_lost and not (drops_refused and is_valid(data + route.field)):
+                raise by_topic[0][1]
+
+
+def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tuple[int, bytes]]]:
+    first = size = 0
+    for at, (_, record) in enumerate(copies):
+        size += len(record) + RECORD_OVERHEAD_BYTES
+        is_full = size > min(bytes_max, _BATCH_BYTES_MAX) or at - first == _BATCH_RECORDS_MAX
+        if is_full and at > first:
+            yield copies[first:at]
+            first, size = at, len(record) + RECORD_OVERHEAD_BYTES
+    yield copies[first:]
+
+
+def _refusal(topic: Topic, batch: bytes) -> RequestRefused | None:
+    try:
+        ingest(batch, settings_of(topic).limits, has_producer=False)
+    except BatchRefused as error:
+        return refused_of(error)
+    return None

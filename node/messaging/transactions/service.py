@@ -1,0 +1,71 @@
+"""Builds the parts of one node that serve transactions."""
+
+from __future__ import annotations
+
+from cluster.api import Cluster
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.log.produce.service import ProduceService
+from node.log.read.positions import PositionService
+from node.messaging.queues.refused_copies import RefusedCopies
+from node.messaging.queues.transient.prepared import PreparedCopies
+from node.messaging.routing.copies import CopySender
+from node.messaging.transactions.attempts import RunningAttempts
+from node.messaging.transactions.coordinators import Coordinators
+from node.messaging.transactions.driver import CoordinatorDriver
+from node.messaging.transactions.fenced import FencedProducers
+from node.messaging.transactions.holds import CommitHolds
+from node.messaging.transactions.inspection import TransactionInspector
+from node.messaging.transactions.orphans import OrphanSweeper
+from node.messaging.transactions.participants import Participants
+from node.messaging.transactions.placement import CoordinatorPlacement, TopicPlanner
+from node.messaging.transactions.planner import StepPlanner
+from node.messaging.transactions.steps import StepRunner
+from node.messaging.transactions.transient_copies import TransientCopies
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.producer_ids import ProducerIds
+
+
+class TransactionService:
+    """It checks no rights or quotas."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        *,
+        plan_topic: TopicPlanner,
+        produce: ProduceService,
+        positions: PositionService,
+        copies: CopySender,
+        prepared: PreparedCopies,
+        refused: RefusedCopies,
+        counters: NodeCounters,
+        tasks: TaskGroup,
+    ) -> None:
+        self.random = random = cluster.platform.random
+        access = CatalogAccess(cluster.controller, router.catalog)
+        participants, attempts = Participants(router), RunningAttempts(cluster)
+        coordinators = Coordinators(
+            router,
+            CoordinatorPlacement(router, access, plan_topic),
+            CoordinatorDriver(router, access, participants, attempts, counters, tasks),
+            ProducerIds(cluster),
+            random,
+        )
+        self.fenced = FencedProducers(router, coordinators)
+        self.inspector = TransactionInspector(router, coordinators)
+        self.holds = CommitHolds(coordinators, self.inspector)
+        self.steps = StepRunner(
+            router=router,
+            coordinators=coordinators,
+            participants=participants,
+            attempts=attempts,
+            planner=StepPlanner(router, access, positions, refused, random),
+            produce=produce,
+            transient=TransientCopies(router.catalog, coordinators, copies, prepared, tasks),
+            counters=counters,
+            tasks=tasks,
+        )
+        tasks.start(OrphanSweeper(router, self.inspector, participants).run(), name="orphans")

@@ -1,0 +1,323 @@
+"""Runs the steps of native transactions on the node that receives them.
+
+The coordinator logs a step's participants and lets one attempt run it. That attempt writes to the
+participants in parallel, and reports the result. If one command holds the whole transaction, that
+command also commits it, and the coordinator learns the outcome afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from cluster import features
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
+from node.base.rpc.fan_out import ask_all
+from node.log.produce.batch import Budget
+from node.log.produce.service import ProduceService, draining
+from node.messaging.routing.copies import RoutedMessage
+from node.messaging.transactions.attempts import RunningAttempts
+from node.messaging.transactions.coordinators import Caller, Coordinators
+from node.messaging.transactions.participants import Participants, ref_of
+from node.messaging.transactions.planner import StepPlanner
+from node.messaging.transactions.transient_copies import TransientCopies
+from node.messaging.transactions.work import PartitionWork, PlannedBatch, StepWork
+from node.partition.commands import TransactionRef
+from node.partition.coordinator import rows
+from node.store.metadata.objects.schedule_sessions import may_be_awaited
+from node.store.metadata.partition_router import PartitionRouter
+from node.v1 import transactions_pb2 as own
+from quorumq.v1 import errors_pb2 as errors
+from quorumq.v1 import transactions_pb2 as pb
+
+TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 60_000, 1_000, 3_600_000
+RUNNING_BYTES_MAX, RUNNING_STEPS_MAX = 256 << 20, 10_000  # of one node
+_RETRY_S = 0.05
+_DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """`command` is its BeginStep. Its batch numbers are unique within the transaction."""
+
+    command: own.CoordinatorCommand
+    ref: TransactionRef
+    deadline: Deadline
+    batch_numbers: Iterator[int]
+    stale: list[PlannedBatch] = field(default_factory=list)
+    has_committed: bool = False
+    failure: RequestRefused | None = None
+
+
+class StepRunner:
+    """Serves one node. A step continues when its caller leaves, so that a repeat finds it done."""
+
+    def __init__(
+        self,
+        *,
+        router: PartitionRouter,
+        coordinators: Coordinators,
+        participants: Participants,
+        attempts: RunningAttempts,
+        planner: StepPlanner,
+        produce: ProduceService,
+        transient: TransientCopies,
+        counters: NodeCounters,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._coordinators = coordinators
+        self._participants = participants
+        self._attempts = attempts
+        self._planner = planner
+        self._produce = produce
+        self._transient = transient
+        self._counters = counters
+        self._tasks = tasks
+        self._budget = Budget(bytes_max=RUNNING_BYTES_MAX, requests_max=RUNNING_STEPS_MAX)
+        self._is_stopping = False
+
+    async def transact(
+        self,
+        caller: Caller,
+        step: pb.TransactRequest,
+        messages: Sequence[RoutedMessage],
+        deadline: Deadline,
+        *,
+        drops_refused: bool = False,
+        planned: Sequence[PlannedBatch] = (),
+    ) -> pb.TransactResponse:
+        """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
+        RequestRefused as Transact describes."""
+        command = self._coordinators.command(caller)
+        command.client.number = step.number
+        if step.HasField("producer"):
+            command.client.producer.producer_id = step.producer.producer_id
+            command.client.producer.epoch = step.producer.epoch
+        if step.end == pb.TRANSACTION_END_ABORT:
+            command.abort.message = "its client aborted it"
+            return _response((await self._coordinators.ask(command, deadline)).transaction)
+        work = await self._planner.plan(step, messages, deadline, drops_refused=drops_refused)
+        for batch in planned:
+            work.add(batch)
+        commits = step.end == pb.TRANSACTION_END_COMMIT
+        # A backup reads schedules from the catalog, so even one command must wait for its hold.
+        has_schedules = may_be_awaited(caller.key)
+        version = self._router.catalog.counters.machine_version
+        command.always_obeys_holds = has_schedules and version >= features.HELD_SCHEDULES
+        begin = own.BeginStep(
+            step=step.step,
+            timeout_ms=step.timeout_ms or TIMEOUT_MS,
+            participants=work.partitions,
+            step_bytes=work.size,
+            commits=commits,
+            is_empty=not (work.partitions or work.transient),
+            is_delegated=commits and not step.step and work.is_one_command and not has_schedules,
+            node_id=self._router.node_id,
+        )
+        command.begin_step.CopyFrom(begin)
+        self._admit(work)
+        self._count(messages)
+        task = self._tasks.start(self._run(command, work, deadline), name="transaction step")
+        self._budget.take(work.size)
+        size = work.size
+        task.add_done_callback(lambda _task: self._budget.give(size))
+        await asyncio.wait([task], timeout=deadline.left_s() + 0.005)
+        if not task.done() or task.cancelled():
+            raise RequestRefused("OUTCOME_UNKNOWN", "the step is not complete yet", retriable=True)
+        if isinstance(result := task.result(), errors.Error):
+            raise RequestRefused.from_error(result)
+        return _response(result)
+
+    async def stop(self, *, within_s: float) -> None:
+        """Accepts no more steps, and lets the running ones finish."""
+        self._is_stopping = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._budget.empty()
+
+    def _admit(self, work: StepWork) -> None:
+        if self._is_stopping:
+            raise draining()
+        if not self._budget.fits(work.size):
+            text = "this node runs as many steps of transactions as it may"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
+        self._transient.check_room(work.transient)
+
+    def _count(self, messages: Sequence[RoutedMessage]) -> None:
+        for route, _, _ in messages:
+            if not route.is_routed:
+                self._counters.unroutable_messages += 1
+            elif not route.targets:  # A message for an exclusive queue counts when it is sent.
+                self._counters.routed_messages += 1
+
+    async def _run(
+        self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
+    ) -> own.CoordinatedTransaction | errors.Error:
+        try:
+            with self._attempts.running(command.attempt):
+                reply = await self._coordinators.ask(command, deadline)
+                if reply.verdict == rows.RUN:
+                    patience = Deadline(max(HOLD_S, deadline.left_s()))
+                    return await self._execute(command, reply.transaction, work, patience)
+            await self._conclude(command, reply.transaction)
+            return _result(reply.transaction)
+        except Exception as error:  # The caller may have left, and `refused_of` logs any bug.
+            return refused_of(error).error
+
+    async def _execute(
+        self,
+        command: own.CoordinatorCommand,
+        transaction: own.CoordinatedTransaction,
+        work: StepWork,
+        deadline: Deadline,
+    ) -> own.CoordinatedTransaction | errors.Error:
+        numbers = itertools.count(command.begin_step.step << 32)
+        attempt = _Attempt(command, ref_of(command.key, transaction), deadline, numbers)
+        try:
+            await self._transient.prepare(command, work.transient, deadline)
+            await self._write_all(attempt, work)
+        except Exception as error:
+            attempt.failure = attempt.failure or refused_of(error)
+        report = own.CoordinatorCommand(
+            key=command.key,
+            attempt=command.attempt,
+            client=command.client,
+            always_obeys_holds=command.always_obeys_holds,
+        )
+        try:
+            if attempt.has_committed:
+                report.finish.number, report.finish.is_committed = transaction.number, True
+                self._tasks.start(self._report_commit(report), name="report commit")
+                transaction.state = rows.COMMITTED
+            else:
+                if attempt.failure is None:
+                    report.complete_step.commits = command.begin_step.commits
+                else:
+                    report.abort.cause = _cause(attempt.failure.error)
+                    report.abort.message = attempt.failure.error.message
+                outcome = await self._report(report, Deadline(max(HOLD_S, deadline.left_s())))
+                transaction.state = outcome.state
+                transaction.abort_cause = outcome.abort_cause
+                transaction.abort_message = outcome.abort_message
+            await self._conclude(command, transaction)
+        finally:
+            self._transient.watch(command)
+        return _result(transaction, attempt.failure)
+
+    async def _conclude(
+        self, command: own.CoordinatorCommand, transaction: own.CoordinatedTransaction
+    ) -> None:
+        if transaction.state != rows.OPEN:
+            is_committed = transaction.state in rows.COMMITS
+            await self._transient.release(command, is_committed=is_committed)
+
+    async def _report(
+        self, report: own.CoordinatorCommand, deadline: Deadline
+    ) -> own.CoordinatedTransaction:
+        """The step has had effects, so no failure here has a known outcome."""
+        while True:
+            try:
+                return (await self._coordinators.ask(report, deadline)).transaction
+            except RequestRefused as refused:
+                is_retriable = refused.error.retriable
+                if not is_retriable or not deadline.left_s():
+                    text = refused.error.message
+                    raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=is_retriable) from None
+            await asyncio.sleep(_RETRY_S)
+
+    async def _report_commit(self, report: own.CoordinatorCommand) -> None:
+        """Without this report, the coordinator finds the attempt gone and asks the participant."""
+        with suppress(RequestRefused):
+            await self._report(report, Deadline(HOLD_S))
+
+    async def _write_all(self, attempt: _Attempt, work: StepWork) -> None:
+        async def write(phase: dict[int, PartitionWork], group_id: int) -> None:
+            try:
+                await self._write(attempt, group_id, phase[group_id])
+            except RequestRefused as refused:
+                # The others now stop early, and their errors would hide this one.
+                attempt.failure = attempt.failure or refused
+
+        while True:
+            for phase in work.phases():
+                await ask_all(
+                    list(phase), partial(write, phase), comes_last=self._router.is_leaderless
+                )
+            if attempt.failure is not None or not attempt.stale:
+                return
+            work, attempt.stale = await self._planner.replan(attempt.stale, attempt.deadline), []
+            begin = attempt.command.begin_step
+            begin.participants[:], begin.is_delegated = work.partitions, False
+            if (
+                await self._coordinators.ask(attempt.command, attempt.deadline)
+            ).verdict != rows.RUN:
+                return  # The transaction has been aborted, as the report will find.
+
+    async def _write(self, attempt: _Attempt, group_id: int, work: PartitionWork) -> None:
+        commits = attempt.command.begin_step.is_delegated
+        for acks, positions in work.inputs():
+            if attempt.failure is not None:
+                return
+            await self._participants.stage(
+                group_id, attempt.ref, acks, positions, attempt.deadline, commits=commits
+            )
+            attempt.has_committed = commits
+        for batch in work.batches:
+            if attempt.failure is not None:
+                return
+            try:
+                await self._append(attempt, batch, commits=commits)
+            except RequestRefused as refused:
+                if refused.reason == "STALE_PARTITIONS" and batch.is_keyed:
+                    attempt.stale.append(batch)
+                elif not (batch.is_copy and refused.reason in _DELETED):
+                    raise
+            else:
+                attempt.has_committed = commits
+
+    async def _append(self, attempt: _Attempt, batch: PlannedBatch, *, commits: bool) -> None:
+        if batch.write is not None:
+            await batch.write(attempt.ref, next(attempt.batch_numbers), attempt.deadline, commits)
+            return
+        await self._produce.append_transactional(
+            batch.topic,
+            batch.partition,
+            batch.data,
+            attempt.ref,
+            next(attempt.batch_numbers),
+            attempt.deadline,
+            partition_epoch=batch.topic.partition_epoch if batch.is_keyed else 0,
+            commits=commits,
+        )
+
+
+def _cause(error: errors.Error) -> errors.Reason:
+    """After the abort nothing is in doubt, so a cause must not suggest that."""
+    return (
+        errors.REASON_NO_LEADER if error.reason == errors.REASON_OUTCOME_UNKNOWN else error.reason
+    )
+
+
+def _result(
+    transaction: own.CoordinatedTransaction, failure: RequestRefused | None = None
+) -> own.CoordinatedTransaction | errors.Error:
+    if transaction.state not in rows.ABORTS:
+        return transaction
+    error = RequestRefused("TRANSACTION_ABORTED", rows.aborted(transaction).message).error
+    error.cause = transaction.abort_cause
+    if failure is not None and failure.error.HasField("limit"):
+        error.limit.CopyFrom(failure.error.limit)
+    return error
+
+
+def _response(transaction: own.CoordinatedTransaction) -> pb.TransactResponse:
+    name = rows.transaction_id(transaction.producer_id, transaction.number)
+    return pb.TransactResponse(state=transaction.state, transaction_id=name)

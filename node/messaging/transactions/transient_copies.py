@@ -1,0 +1,135 @@
+"""Makes the messages for queues in the memory of nodes part of their transaction."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from cluster import features
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
+from node.messaging.queues.transient.directory import TransientTarget
+from node.messaging.queues.transient.prepared import PreparedCopies
+from node.messaging.routing.copies import CopySender, RoutedMessage
+from node.messaging.transactions.coordinators import Coordinators
+from node.partition.coordinator import rows
+from node.store.metadata.topics.tables import TopicTables
+from node.v1 import transactions_pb2 as own
+
+HELD_BYTES_MAX = 64 << 20
+_OVERHEAD_BYTES = 512
+_RETRY_S = 0.1
+
+
+@dataclass(slots=True)
+class _SentCopies:
+    """Describes what this node's steps of one open transaction have sent."""
+
+    size: int = 0
+    targets: dict[TransientTarget, None] = field(default_factory=dict)
+    # Before features.PREPARED_COPIES, the messages wait here, and a full queue drops them.
+    unsent: list[RoutedMessage] = field(default_factory=list)
+
+
+class TransientCopies:
+    """Prepares the copies on the nodes of their queues, and reports the outcome to those nodes.
+
+    The commit may pass through another node, and this one may fail, so either end may have to ask
+    the coordinator. The methods name a transaction by any command of one of its steps.
+    """
+
+    def __init__(
+        self,
+        catalog: TopicTables,
+        coordinators: Coordinators,
+        copies: CopySender,
+        prepared: PreparedCopies,
+        tasks: TaskGroup,
+    ) -> None:
+        self._catalog = catalog
+        self._coordinators = coordinators
+        self._copies = copies
+        self._prepared = prepared
+        self._tasks = tasks
+        self._sent: dict[bytes, _SentCopies] = {}
+        self._watched: dict[bytes, None] = {}
+        self._held_bytes = 0
+        prepared.on_overdue = self._start_watching
+
+    def check_room(self, messages: Sequence[RoutedMessage]) -> None:
+        if messages and self._held_bytes and self._held_bytes + _size(messages) > HELD_BYTES_MAX:
+            text = "this node holds too many messages of open transactions for exclusive queues"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
+
+    async def prepare(
+        self, step: own.CoordinatorCommand, messages: list[RoutedMessage], deadline: Deadline
+    ) -> None:
+        """Raises RequestRefused unless every queue has room for its copies or no longer exists."""
+        if not messages:
+            return
+        name, size = _name(step), _size(messages)
+        sent = self._sent.setdefault(name, _SentCopies())
+        sent.size += size
+        self._held_bytes += size
+        if self._catalog.counters.machine_version < features.PREPARED_COPIES:
+            sent.unsent += messages
+            return
+        for route in {message.route: None for message in messages}:
+            sent.targets.update(dict.fromkeys(route.targets))
+        for refused in filter(None, await self._copies.store(messages, deadline, name)):
+            raise refused
+
+    def watch(self, step: own.CoordinatorCommand) -> None:
+        """Releases the transaction's messages when it ends, which `step` has not seen."""
+        if self._sent and (name := _name(step)) in self._sent:
+            self._start_watching(name)
+
+    async def release(self, step: own.CoordinatorCommand, *, is_committed: bool) -> None:
+        if self._sent:
+            await self._release(_name(step), is_committed=is_committed)
+
+    async def _release(self, name: bytes, *, is_committed: bool) -> None:
+        """Calls may overlap. Each waits for the report, so that later messages come second."""
+        if (sent := self._sent.get(name)) is None:
+            return
+        unsent, sent.unsent = sent.unsent, []
+        if unsent and is_committed:
+            with suppress(RequestRefused):
+                await self._copies.store(unsent, Deadline(HOLD_S))
+        await self._prepared.report(name, sent.targets, is_committed=is_committed)
+        if self._sent.get(name) is sent:
+            self._held_bytes -= self._sent.pop(name).size
+
+    def _start_watching(self, name: bytes) -> None:
+        if name not in self._watched:
+            with suppress(TaskGroupClosing):  # The node is stopping, and its queues end with it.
+                self._tasks.start(self._watch(name), name="transient copies")
+                self._watched[name] = None
+
+    async def _watch(self, name: bytes) -> None:
+        ask = own.CoordinatorCommand.FromString(name)
+        while name in self._sent or name in self._prepared:
+            try:
+                reply = await self._coordinators.ask(ask, Deadline(HOLD_S))
+            except RequestRefused as refused:
+                if refused.error.retriable:
+                    await asyncio.sleep(_RETRY_S)
+                    continue
+                reply = own.CoordinatorReply()
+            is_committed = reply.transaction.state in rows.COMMITS
+            await self._release(name, is_committed=is_committed)
+            await self._prepared.end(name, is_committed=is_committed)
+        del self._watched[name]
+
+
+def _name(step: own.CoordinatorCommand) -> bytes:
+    """Returns the serialized command that awaits the outcome of the step's transaction."""
+    ask = own.CoordinatorCommand(key=step.key, client=step.client, await_outcome=own.AwaitOutcome())
+    return ask.SerializeToString(deterministic=True)
+
+
+def _size(messages: Sequence[RoutedMessage]) -> int:
+    return sum(len(message.data) + _OVERHEAD_BYTES for message in messages)

@@ -1,0 +1,110 @@
+"""Holds the work of one step of a native transaction, divided among the partitions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from cluster.api import RandomSource
+from node.base.records.batches import split_by_partition
+from node.base.rpc.call import Deadline
+from node.messaging.routing.copies import RoutedMessage
+from node.partition.commands import PositionCommit, TransactionRef
+from node.partition.queues.turn import QueueAcks
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.topic_settings import settings_of
+
+_RUNS_PER_COMMAND = 20_000
+
+
+class PlannedBatch(NamedTuple):
+    """`is_keyed` means that the topic's slot map chose the partition. `is_copy` marks messages from
+    an exchange, which are dropped if their queue is deleted. `write` replaces the ordinary append,
+    and is given the batch's number and whether it commits. With `follows_inputs`, it is written
+    only once all acknowledgements and positions of the step have been accepted."""
+
+    topic: Topic
+    partition: int
+    data: bytes | memoryview
+    is_keyed: bool
+    is_copy: bool = False
+    write: Callable[[TransactionRef, int, Deadline, bool], Awaitable[None]] | None = None
+    follows_inputs: bool = False
+
+
+@dataclass(slots=True)
+class PartitionWork:
+    batches: list[PlannedBatch] = field(default_factory=list)  # in order
+    acks: list[QueueAcks] = field(default_factory=list)
+    positions: list[PositionCommit] = field(default_factory=list)
+
+    def inputs(self) -> list[tuple[list[QueueAcks], list[PositionCommit]]]:
+        """Divides the acknowledgements and positions into commands that apply quickly."""
+        parts: list[tuple[list[QueueAcks], list[PositionCommit]]] = []
+        runs = 0
+        for acks in self.acks:
+            count = len(acks.acknowledged) // 3 + len(acks.given_up)
+            if (runs := runs + count) > _RUNS_PER_COMMAND or not parts:
+                parts.append(([], []))
+                runs = count
+            parts[-1][0].append(acks)
+        if self.positions:
+            parts = parts or [([], [])]
+            parts[-1][1].extend(self.positions)
+        return parts
+
+    @property
+    def command_count(self) -> int:
+        return len(self.batches) + len(self.inputs())
+
+
+class StepWork:
+    """`partitions` has the work by group id. `transient` has the messages for queues in the memory
+    of nodes, which take no part in the transaction and receive them after its commit."""
+
+    def __init__(self, random: RandomSource) -> None:
+        self.partitions: dict[int, PartitionWork] = {}
+        self.transient: list[RoutedMessage] = []
+        self.size = 0
+        self._random = random
+        self._keyless: dict[int, int] = {}  # the partition of records without a key, by topic
+
+    def of(self, group_id: int) -> PartitionWork:
+        if (work := self.partitions.get(group_id)) is None:
+            work = self.partitions[group_id] = PartitionWork()
+        return work
+
+    def add(self, batch: PlannedBatch) -> None:
+        self.of(batch.topic.group_ids[batch.partition]).batches.append(batch)
+        self.size += len(batch.data)
+
+    def split(self, topic: Topic, data: bytes | memoryview, *, is_copy: bool = False) -> None:
+        """Adds a batch whose records go to the partitions of their keys. Raises BatchRefused."""
+        if topic.partitions == 1:
+            self.add(PlannedBatch(topic, 0, data, True, is_copy))
+            return
+        if topic.number not in self._keyless:
+            self._keyless[topic.number] = self._random.randrange(0, topic.partitions)
+        for share in split_by_partition(
+            data,
+            hash_slots=topic.hash_slots,
+            partition_of_slot=topic.partition_of_slot,
+            keyless_partition=self._keyless[topic.number],
+            uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
+        ):
+            self.add(PlannedBatch(topic, share.partition, share.batch, True, is_copy))
+
+    def phases(self) -> list[dict[int, PartitionWork]]:
+        """Returns the work in the parts that must follow each other."""
+        parts = self.partitions.items()
+        if not any(batch.follows_inputs for _, work in parts for batch in work.batches):
+            return [self.partitions]
+        return [
+            {group_id: replace(work, batches=[]) for group_id, work in parts},
+            {group_id: PartitionWork(work.batches) for group_id, work in parts},
+        ]
+
+    @property
+    def is_one_command(self) -> bool:
+        return sum(work.command_count for work in self.partitions.values()) == 1

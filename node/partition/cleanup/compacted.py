@@ -1,0 +1,330 @@
+"""Tracks the offsets whose records key compaction (machine version 8) or an abort has removed.
+
+The set is replicated state. Reads, queues and counts follow it at once, and each replica frees the
+disk space later. It is stored in chunks of offsets. Neighbouring chunks without survivors share one
+piece, and any other chunk takes two bytes per survivor, or one bit per offset if that is less.
+A chunk with a few aborted transactions takes four bytes for each.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from functools import lru_cache, partial
+from operator import attrgetter
+from typing import NamedTuple
+
+from node.partition.cleanup.holes import Holes
+from node.partition.offset_bits import bits_at, first_bit, offsets_of, run_bits
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+
+CHUNK_OFFSETS = 16_384
+# Once a partition's set takes this much memory, no record is removed from a further chunk.
+STATE_BYTES_MAX = 16 << 20
+# An abort cannot be refused, so transactional appends are refused at this size instead.
+ABORTED_BYTES_MAX = 64 << 20
+_PIECE_BYTES = 400  # the memory of a piece without its offsets
+
+_FULL = run_bits(0, CHUNK_OFFSETS)
+_LISTED_MAX = CHUNK_OFFSETS // 16  # a longer list of offsets is larger than the bitmap
+_RUN = struct.Struct("<HH")  # the first and the end place of a run within its chunk
+_RUNS_TAG = b"r"  # precedes a list of runs, whose length is therefore odd
+_RUNS_BYTES_MAX = 128 * _RUN.size
+_PIECE = b"compacted/%016x"
+_SERIAL = b"compacted/serial"
+_PIECE_HEAD = struct.Struct("<QQQQQH")
+_SERIAL_LAYOUT = struct.Struct("<Q")
+_first, _end = attrgetter("first"), attrgetter("end")
+
+
+class _Piece(NamedTuple):
+    """Describes the offsets from `first` to `end`: one chunk, or a run of chunks without survivors.
+    `serial` is that of the last removal within it."""
+
+    first: int
+    end: int
+    records: int
+    stored_bytes: int
+    serial: int
+    packed: bytes = b""
+
+    @property
+    def is_full(self) -> bool:
+        return self.records == self.end - self.first
+
+    def records_from(self, offset: int) -> int:
+        if self.is_full:
+            return self.end - offset
+        return (_unpack(self.packed, self.records) >> offset - self.first).bit_count()
+
+    def share(self, records: int) -> int:
+        """Estimates the bytes of some of its records."""
+        return self.stored_bytes * records // self.records
+
+
+class CompactedOffsets:
+    """Holds the removed offsets, which never overlap the partition's holes. `serial` counts the
+    removals, so that a replica can tell which ones it has not reclaimed."""
+
+    def __init__(self) -> None:
+        self.serial = 0
+        self._pieces: list[_Piece] = []
+        self._totals = [(0, 0)]  # cached records and bytes before each of the first pieces
+        self._size_bytes = 0
+        self._changed: dict[int, _Piece | None] = {}  # by first offset
+        self._stored_serial = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._pieces)
+
+    @property
+    def is_full(self) -> bool:
+        return self._size_bytes >= STATE_BYTES_MAX
+
+    @property
+    def has_room_for_aborts(self) -> bool:
+        return self._size_bytes < ABORTED_BYTES_MAX
+
+    def bits(self, base: int, count: int) -> int:
+        """Returns which of `count` offsets from `base` on are removed."""
+        pieces, found = self._pieces, 0
+        if not pieces:
+            return 0
+        for at in self._overlapping(base, base + count):
+            piece = pieces[at]
+            first = max(base, piece.first)
+            part = run_bits(0, min(base + count, piece.end) - first)
+            if not piece.is_full:
+                part &= _unpack(piece.packed, piece.records) >> first - piece.first
+            found |= part << first - base
+        return found
+
+    def skip(self, offset: int) -> int:
+        """Returns the first offset from `offset` on that is not removed."""
+        while (piece := self._holding(offset)) is not None:
+            if kept := _kept(piece) >> offset - piece.first:
+                return offset + first_bit(kept)
+            offset = piece.end
+        return offset
+
+    def skip_back(self, offset: int) -> int:
+        """Returns the last offset up to `offset` that is not removed, or -1."""
+        while (piece := self._holding(offset)) is not None:
+            if (kept := _kept(piece)) and (kept := kept & run_bits(0, offset + 1 - piece.first)):
+                return piece.first + kept.bit_length() - 1
+            offset = piece.first - 1
+        return offset
+
+    def above(self, offset: int) -> tuple[int, int]:
+        """Returns the number of removed records from `offset` on, and an estimate of their size."""
+        pieces = self._pieces
+        if not pieces or offset >= pieces[-1].end:
+            return 0, 0
+        totals = self._totals
+        for piece in pieces[len(totals) - 1 :]:
+            totals.append((totals[-1][0] + piece.records, totals[-1][1] + piece.stored_bytes))
+        at = bisect_right(pieces, offset, key=_end)
+        piece, total, below = pieces[at], totals[-1], totals[at + 1]
+        records = piece.records_from(max(offset, piece.first))
+        return total[0] - below[0] + records, total[1] - below[1] + piece.share(records)
+
+    def count(self, first: int, end: int) -> int:
+        """Returns how many offsets from `first` to `end` are removed."""
+        return self.above(first)[0] - self.above(end)[0]
+
+    def changed_ranges(self, serial: int, offset: int) -> Iterator[tuple[int, int]]:
+        """Yields ranges that cover the removals after `serial`, and all from `offset` on."""
+        for piece in self._pieces.copy():
+            if piece.serial > serial:
+                yield piece.first, piece.end
+            elif piece.end > offset:
+                yield max(offset, piece.first), piece.end
+
+    # --- changes ---------------------------------------------------------------------------------
+
+    def add(self, base: int, bits: int, stored_bytes: int) -> bool:
+        """Adds new offsets of the chunk at `base`. Returns False if the set is at its limit."""
+        at = self._overlapping(base, base + CHUNK_OFFSETS)
+        known = self._pieces[at.start] if at else None
+        if known is None and self.is_full:
+            return False
+        if known is not None:
+            bits |= _unpack(known.packed, known.records)
+            stored_bytes += known.stored_bytes
+        self.serial += 1
+        self._put(at, _chunk(base, bits, stored_bytes, self.serial))
+        return True
+
+    def add_run(self, first: int, end: int, stored_bytes: int) -> None:
+        """Adds new offsets from `first` to `end`, even if the set is at its limit."""
+        self.serial += 1
+        while first < end:
+            base = first - first % CHUNK_OFFSETS
+            stop = min(end, base + CHUNK_OFFSETS)
+            share = stored_bytes * (stop - first) // (end - first)
+            at = self._overlapping(base, base + CHUNK_OFFSETS)
+            known = self._pieces[at.start] if at else _Piece(base, base + CHUNK_OFFSETS, 0, 0, 0)
+            records, size = known.records + stop - first, known.stored_bytes + share
+            packed = _with_run(known, first, stop) if records < CHUNK_OFFSETS else b""
+            self._put(at, _Piece(base, known.end, records, size, self.serial, packed))
+            first, stored_bytes = stop, stored_bytes - share
+
+    def _put(self, at: range, piece: _Piece) -> None:
+        """Stores a chunk in place of the pieces `at`, and joins it with its neighbours."""
+        begin, end = at.start, at.stop
+        if begin and _can_join(self._pieces[begin - 1], piece):
+            begin -= 1
+            piece = _joined(self._pieces[begin], piece)
+        if end < len(self._pieces) and _can_join(piece, self._pieces[end]):
+            piece = _joined(piece, self._pieces[end])
+            end += 1
+        self._replace(range(begin, end), [piece])
+
+    def discard(self, first: int, end: int) -> int:
+        """Forgets the offsets from `first` to `end`, which a trim covers. Returns their bytes."""
+        if not (at := self._overlapping(first, end)):
+            return 0
+        old = self._pieces[at.start : at.stop]
+        kept = _part(old[0], old[0].first, first) + _part(old[-1], end, old[-1].end)
+        if len(kept) > 1 and len(old) == 1:
+            kept = _without_shared_chunk(kept)
+        self._replace(at, kept)
+        return sum(piece.stored_bytes for piece in old) - sum(piece.stored_bytes for piece in kept)
+
+    def forget_sizes(self) -> None:
+        """Adapts the set to a restored log, which never held the removed records."""
+        pieces = [piece._replace(stored_bytes=0) for piece in self._pieces]
+        self._replace(range(len(pieces)), pieces)
+
+    def _replace(self, at: range, pieces: list[_Piece]) -> None:
+        for piece in self._pieces[at.start : at.stop]:
+            self._size_bytes -= _PIECE_BYTES + len(piece.packed)
+            self._changed[piece.first] = None
+        for piece in pieces:
+            self._size_bytes += _PIECE_BYTES + len(piece.packed)
+            self._changed[piece.first] = piece
+        self._pieces[at.start : at.stop] = pieces
+        del self._totals[at.start + 1 :]
+
+    def _overlapping(self, first: int, end: int) -> range:
+        begin = bisect_right(self._pieces, first, key=_end)
+        return range(begin, bisect_left(self._pieces, end, begin, key=_first))
+
+    def _holding(self, offset: int) -> _Piece | None:
+        at = bisect_right(self._pieces, offset, key=_first)
+        return self._pieces[at - 1] if at and offset < self._pieces[at - 1].end else None
+
+    # --- checkpoints -----------------------------------------------------------------------------
+
+    def mark_all_changed(self) -> None:
+        self._changed.update((piece.first, piece) for piece in self._pieces)
+        self._stored_serial = 0
+
+    def freeze(self) -> list[FrozenSegment]:
+        changed, self._changed = self._changed, {}
+        frozen: list[FrozenSegment] = [
+            (_PIECE % first, None if piece is None else partial(_encode, piece))
+            for first, piece in changed.items()
+        ]
+        if self.serial != self._stored_serial:
+            self._stored_serial = self.serial
+            data = VERSION_BYTE + _SERIAL_LAYOUT.pack(self.serial)
+            frozen.append((_SERIAL, lambda: data))
+        return frozen
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        reader = SegmentReader(name, data)
+        if name == _SERIAL:
+            self.serial = self._stored_serial = reader.numbers(_SERIAL_LAYOUT)[0]
+            return
+        first, end, records, stored_bytes, serial, size = reader.numbers(_PIECE_HEAD)
+        self._pieces.append(_Piece(first, end, records, stored_bytes, serial, reader.take(size)))
+        self._size_bytes += _PIECE_BYTES + size
+
+
+def skip_gaps(offset: int, holes: Holes, compacted: CompactedOffsets) -> int:
+    """Returns the first offset from `offset` on that is neither in a hole nor removed."""
+    offset = holes.skip(offset) if holes else offset
+    while compacted and (kept := compacted.skip(offset)) != offset:
+        offset = holes.skip(kept)
+    return offset
+
+
+def _chunk(base: int, bits: int, stored_bytes: int, serial: int) -> _Piece:
+    records = bits.bit_count()
+    if _LISTED_MAX <= records <= CHUNK_OFFSETS - _LISTED_MAX:
+        packed = bits.to_bytes(CHUNK_OFFSETS // 8, "little")
+    else:
+        places = offsets_of(0, bits if records < _LISTED_MAX else bits ^ _FULL)
+        packed = struct.pack(f"<{len(places)}H", *places)
+    return _Piece(base, base + CHUNK_OFFSETS, records, stored_bytes, serial, packed)
+
+
+def _with_run(chunk: _Piece, first: int, end: int) -> bytes:
+    """Returns the packed offsets of a chunk with a further run."""
+    first, end, packed = first - chunk.first, end - chunk.first, chunk.packed
+    if not chunk.records or (len(packed) % 2 and len(packed) < _RUNS_BYTES_MAX):
+        return (packed or _RUNS_TAG) + _RUN.pack(first, end)
+    is_bitmap = len(packed) == CHUNK_OFFSETS // 8  # Each version would only fill the cache.
+    bits = int.from_bytes(packed, "little") if is_bitmap else _unpack(packed, chunk.records)
+    return (bits | run_bits(first, end - first)).to_bytes(CHUNK_OFFSETS // 8, "little")
+
+
+@lru_cache(maxsize=256)
+def _unpack(packed: bytes, records: int) -> int:
+    """Returns the removed offsets of a chunk."""
+    if len(packed) == CHUNK_OFFSETS // 8:
+        return int.from_bytes(packed, "little")
+    if len(packed) % 2:
+        return sum(run_bits(first, end - first) for first, end in _RUN.iter_unpack(packed[1:]))
+    listed = bits_at(struct.unpack(f"<{len(packed) // 2}H", packed), CHUNK_OFFSETS)
+    return listed if records < _LISTED_MAX else listed ^ _FULL
+
+
+def _kept(piece: _Piece) -> int:
+    return 0 if piece.is_full else _unpack(piece.packed, piece.records) ^ _FULL
+
+
+def _can_join(low: _Piece, high: _Piece) -> bool:
+    return low.end == high.first and low.is_full and high.is_full
+
+
+def _joined(low: _Piece, high: _Piece) -> _Piece:
+    stored_bytes, serial = low.stored_bytes + high.stored_bytes, max(low.serial, high.serial)
+    return _Piece(low.first, high.end, low.records + high.records, stored_bytes, serial)
+
+
+def _part(piece: _Piece, first: int, end: int) -> list[_Piece]:
+    """Returns the pieces that describe the offsets of `piece` from `first` to `end`."""
+    parts = []
+    while first < end:
+        base = first - first % CHUNK_OFFSETS
+        if piece.is_full and first == base and end - first >= CHUNK_OFFSETS:
+            stop = end - end % CHUNK_OFFSETS
+            parts.append(_Piece(first, stop, stop - first, piece.share(stop - first), piece.serial))
+        else:
+            stop = min(end, base + CHUNK_OFFSETS)
+            if bits := run_bits(first - base, stop - first) & ~_kept(piece):
+                parts.append(_chunk(base, bits, piece.share(bits.bit_count()), piece.serial))
+        first = stop
+    return parts
+
+
+def _without_shared_chunk(pieces: list[_Piece]) -> list[_Piece]:
+    """Unites the two sides of a chunk whose middle was discarded."""
+    united = pieces[:1]
+    for piece in pieces[1:]:
+        if piece.first == united[-1].first:
+            low = united.pop()
+            bits = _unpack(low.packed, low.records) | _unpack(piece.packed, piece.records)
+            united.append(
+                _chunk(low.first, bits, low.stored_bytes + piece.stored_bytes, low.serial)
+            )
+        else:
+            united.append(piece)
+    return united
+
+
+def _encode(piece: _Piece) -> bytes:
+    return VERSION_BYTE + _PIECE_HEAD.pack(*piece[:5], len(piece.packed)) + piece.packed

@@ -1,0 +1,159 @@
+"""Finds the batches that no subscription needs although older records remain.
+
+The leader removes them with a Trim command. Records are settled individually, but only whole
+batches can be removed. Runs of settled records are therefore looked up in the record index, the
+longest first and a limited number at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from heapq import nlargest
+from itertools import islice
+
+from node.partition.cleanup.holes import Hole
+from node.partition.cleanup.retention import FindBatch
+from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import BLOCK_OFFSETS, by_block, run_bits, runs
+
+_RUNS_PER_SCAN = 10_000
+_OFFSETS_PER_SCAN = 4_096 * BLOCK_OFFSETS
+_LOOKED_UP_AT_ONCE = 200
+
+Run = tuple[int, int]  # first <= offset < end
+
+
+class ConsumedBatches:
+    """Scans a part of the partition on each call, and starts again after reaching the end."""
+
+    def __init__(self) -> None:
+        self._resume_offset = 0
+        self._without_batch: dict[Run, None] = {}  # runs known to contain no whole batch
+
+    def find(
+        self,
+        machine: PartitionMachine,
+        subscription_ids: Sequence[str],
+        batch_at: FindBatch,
+        *,
+        first_offset: int,
+        expired_end: int = 0,
+        delayed: Mapping[int, int] | None = None,
+    ) -> tuple[Hole, ...]:
+        """Returns removable batches from `first_offset` on, but never the last batch. Below
+        `expired_end`, only pending dead letters and the `delayed` records, which are given as bits
+        by block number, are needed."""
+        removable = _RemovableRecords(machine, subscription_ids, expired_end, delayed or {})
+        end = min(removable.end, machine.stable_offset, machine.next_offset - 1)
+        begin = max(first_offset, self._resume_offset)
+        self._resume_offset = begin + _OFFSETS_PER_SCAN if end - begin > _OFFSETS_PER_SCAN else 0
+        end = min(end, begin + _OFFSETS_PER_SCAN)
+        settled = list(islice(_runs(machine, removable, begin, end), _RUNS_PER_SCAN))
+        if len(settled) == _RUNS_PER_SCAN:
+            self._resume_offset = settled[-1][1]
+        known = {run: None for run in settled if run in self._without_batch}
+        new = (run for run in settled if run not in known and machine.holes.has_room_for(*run))
+        holes = []
+        for run in nlargest(_LOOKED_UP_AT_ONCE, new, key=lambda run: run[1] - run[0]):
+            if hole := _whole_batches(batch_at, *run):
+                holes.append(hole)
+            else:
+                known[run] = None
+        self._without_batch = known
+        return tuple(sorted(holes))
+
+
+class _RemovableRecords:
+    """Lists the records that all the subscriptions have settled, that are too old, or that were
+    redriven. All of them lie below `end`."""
+
+    def __init__(
+        self,
+        machine: PartitionMachine,
+        subscription_ids: Sequence[str],
+        expired_end: int,
+        delayed: Mapping[int, int],
+    ) -> None:
+        found = {name: machine.queues.get(name) for name in subscription_ids}
+        self._queues = [queue for queue in found.values() if queue is not None]
+        positions = [machine.done_below(name) for name, queue in found.items() if queue is None]
+        ends = positions + [queue.cursor for queue in self._queues]
+        # Streams consume in order, so only queues can leave holes.
+        self._consumed_end = min(ends) if self._queues else 0
+        self._departed = machine.redrives.departed if machine.redrives.is_used else None
+        self._expired_end = expired_end
+        self._delayed = delayed
+        self.end = max(self._consumed_end, expired_end)
+        if self._departed is not None:
+            self.end = machine.next_offset
+        self._dead_letters = (
+            _dead_letters(machine, expired_end) if self.end > machine.first_offset else {}
+        )
+
+    def block(self, number: int) -> int:
+        """Returns the removable offsets from number * BLOCK_OFFSETS on."""
+        consumed = _below(self._consumed_end, number)
+        for queue in self._queues:
+            consumed &= queue.settled.block(number)
+        consumed |= _below(self._expired_end, number) & ~self._delayed.get(number, 0)
+        if self._departed is not None:
+            consumed |= self._departed.block(number)
+        return consumed & ~self._dead_letters.get(number, 0)
+
+
+def _below(end: int, number: int) -> int:
+    """Returns the bits of a block's offsets below `end`."""
+    return run_bits(0, min(BLOCK_OFFSETS, max(0, end - number * BLOCK_OFFSETS)))
+
+
+def _runs(
+    machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
+) -> Iterator[Run]:
+    """Yields the maximal runs of removable records that are still stored."""
+    at = machine.live_offset(begin)
+    for hole in (*machine.holes.within(at, end), None):
+        first = last = at
+        for number, bits in by_block(at, end if hole is None else hole.first_offset):
+            for run_first, run_last in runs(number * BLOCK_OFFSETS, bits & removable.block(number)):
+                if run_first != last:
+                    if first < last:
+                        yield first, last
+                    first = run_first
+                last = run_last + 1
+        if first < last:
+            yield first, last
+        at = end if hole is None else hole.next_offset
+
+
+def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]:
+    """Returns, by block, the pending dead letters that would otherwise be removed because they are
+    too old or a seek has passed them."""
+    found: dict[int, int] = {}
+    for queue in machine.queues:
+        for row in queue.dead_letters.values():
+            if row.base_offset < max(queue.settled.floor, expired_end):
+                for first, last in runs(row.base_offset, row.bits):
+                    for number, bits in by_block(first, last + 1):
+                        found[number] = found.get(number, 0) | bits
+    return found
+
+
+def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
+    """Returns the batches that lie entirely within first <= offset < end."""
+    batch, last = batch_at(first), batch_at(end - 1)
+    if batch is None or last is None:
+        return None
+    first_offset, start_bytes, first_index = batch.base_offset, batch.start_bytes, batch.entry_index
+    if first_offset < first:
+        first_offset = batch.next_offset
+        start_bytes += batch.stored_bytes
+        first_index += 1
+    next_offset = min(last.base_offset, end)  # compaction may have emptied the batches before it
+    end_bytes, last_index = last.start_bytes, last.entry_index - 1
+    if last.next_offset <= end:
+        next_offset = last.next_offset
+        end_bytes += last.stored_bytes
+        last_index += 1
+    if first_offset >= next_offset or first_index > last_index:
+        return None
+    return Hole(first_offset, next_offset, max(0, end_bytes - start_bytes), first_index, last_index)

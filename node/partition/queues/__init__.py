@@ -1,0 +1,1 @@
+"""Tracks the leases, retries and dead letters of a partition's queue subscriptions."""

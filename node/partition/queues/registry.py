@@ -1,0 +1,251 @@
+"""Holds the queue subscriptions of a partition, and writes them to checkpoints.
+
+The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/rows/<block>`, `/sessions`,
+`/settled/<block>` and `/group/...`. Only changed ones are written, so a lease that lasts for hours
+is written once.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from dataclasses import astuple
+from functools import partial
+
+from cluster import features
+from node.partition.commands import QUEUES_MAX, CommandRefused, QueueOpened, Reason
+from node.partition.offset_bits import first_bit, offsets_of
+from node.partition.queues.presence import SessionPresence, decode_presence, encode_presence
+from node.partition.queues.queue import Queue, QueueContext
+from node.partition.queues.rows import (
+    ROWS_PER_BLOCK,
+    DroppedRecords,
+    Lease,
+    Prepared,
+    QueueCounts,
+    Row,
+    Waiting,
+    decode_rows,
+    decode_sessions,
+    encode_rows,
+    encode_sessions,
+)
+from node.partition.queues.turn import SessionOpening
+from node.partition.redis_groups.group import StreamGroup
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader, UnknownFormat
+
+_PREFIX = b"queues/"
+# Ack floor, cursor, seeks; next row id, dead letter and session; length of the subscription id;
+# number of cancelled records. The id, the cancelled offsets and the recently settled leases follow.
+_CORE = struct.Struct("<QQQQQQHI")
+_NUMBER = struct.Struct("<Q")
+_DROPPED = struct.Struct("<QQQ")  # the fields of DroppedRecords
+
+
+class Queues:
+    """Finds queues by subscription id, and by the number that commands use.
+
+    A queue's number is the index of the entry that opened it, so it is never reused.
+    """
+
+    def __init__(self, context: QueueContext) -> None:
+        self.context = context
+        self.changes = 0  # counts the queues opened and dropped since this replica started
+        self._queues: dict[int, Queue] = {}
+        self._numbers: dict[str, int] = {}
+        self._stored: dict[bytes, None] = {}  # the segments in the checkpoint
+        self._dropped: dict[bytes, None] = {}  # those that the next checkpoint deletes
+
+    def __iter__(self) -> Iterator[Queue]:
+        return iter(self._queues.values())
+
+    def __len__(self) -> int:
+        return len(self._queues)
+
+    def get(self, subscription_id: str) -> Queue | None:
+        return self._queues.get(self._numbers.get(subscription_id, 0))
+
+    def numbered(self, number: int) -> Queue | None:
+        return self._queues.get(number)
+
+    def open(
+        self,
+        subscription_id: str,
+        position: int,
+        exclusive: SessionOpening | None = None,
+        *,
+        index: int,
+    ) -> QueueOpened | CommandRefused:
+        """Applies the OpenQueue command at log index `index`."""
+        queue = self.get(subscription_id)
+        if queue is None:
+            if len(self._queues) >= QUEUES_MAX:
+                return CommandRefused(
+                    Reason.QUOTA,
+                    f"the partition has {QUEUES_MAX} queue subscriptions, the most possible",
+                    limit=("queues_per_partition", QUEUES_MAX),
+                )
+            queue = self._queues[index] = Queue(index, subscription_id, position, self.context)
+            if exclusive is not None:
+                queue.sessions.presence[queue.open_session(exclusive)] = SessionPresence(1, True)
+            self._numbers[subscription_id] = index
+            self.changes += 1
+        return QueueOpened(queue.number, queue.settled.floor)
+
+    def drop(self, subscription_id: str) -> bool:
+        """Removes a queue. Returns whether it existed."""
+        number = self._numbers.pop(subscription_id, None)
+        if number is None:
+            return False
+        del self._queues[number]
+        self.changes += 1
+        prefix = _PREFIX + b"%016x/" % number
+        self._dropped.update((name, None) for name in self._stored if name.startswith(prefix))
+        return True
+
+    def skip_ids(self, count: int) -> None:
+        for queue in self:
+            queue.skip_ids(count)
+
+    def take_counts(self) -> dict[str, int]:
+        """Returns the counts that are not 0, and resets them."""
+        counts, taken = self.context.counts, dict[str, int]()
+        for name in QueueCounts.__slots__:
+            if count := getattr(counts, name):
+                taken[name] = count
+                setattr(counts, name, 0)
+        return taken
+
+    def dead_letter_offsets(self, machine_version: int) -> list[int]:
+        """Returns the sorted offsets of all pending dead letters."""
+        rows = [row for queue in self for row in queue.dead_letters.values()]
+        if machine_version < features.LETTERS_ACROSS_BATCHES:  # One record protects a row's batch.
+            return sorted(row.base_offset + first_bit(row.bits) for row in rows)
+        return sorted(n for row in rows for n in offsets_of(row.base_offset, row.bits))
+
+    # --- checkpoints -----------------------------------------------------------------------------
+
+    def mark_all_changed(self) -> None:
+        for queue in self:
+            queue.has_changed = queue.sessions.has_changed = True
+            queue.settled.mark_all_changed()
+            if queue.group is not None:
+                queue.group.mark_all_changed()
+            for table in queue.tables:
+                queue.ids.changed_blocks.update((n // ROWS_PER_BLOCK, None) for n in table)
+
+    def freeze(self) -> list[FrozenSegment]:
+        frozen: list[FrozenSegment] = [(name, None) for name in self._dropped]
+        self._dropped = {}
+        for queue in self:
+            frozen += _freeze(queue, self._stored)
+        for name, make in frozen:
+            if make is None:
+                self._stored.pop(name, None)
+            else:
+                self._stored[name] = None
+        return frozen
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        """Loads one segment. They arrive sorted by name, so `core` is a queue's first."""
+        self._stored[name] = None
+        number_part, _, rest = name.removeprefix(_PREFIX).partition(b"/")
+        kind, _, block = rest.partition(b"/")
+        number = int(number_part, 16)
+        if kind == b"core":
+            self._queues[number] = _decode_core(SegmentReader(name, data), number, self.context)
+            self._numbers[self._queues[number].subscription_id] = number
+        if (queue := self._queues.get(number)) is None:
+            raise UnknownFormat(f"segment {name!r} of a queue without core segment")
+        if kind == b"rows":
+            for row_id, row in decode_rows(name, data):
+                _restore_row(queue, row_id, row)
+        elif kind == b"sessions":
+            for session_number, session in decode_sessions(name, data).items():
+                queue.sessions.put(session, session_number)
+        elif kind == b"presence":
+            queue.sessions.had_consumer, presence = decode_presence(name, data)
+            queue.sessions.presence.update(presence)
+        elif kind == b"dropped":
+            queue.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
+        elif kind == b"settled":
+            queue.settled.restore(name, int(block, 16), data)
+        elif kind == b"group":
+            queue.group = queue.group or StreamGroup(queue.settled)
+            queue.group.restore(name, block, data)
+        elif kind != b"core":
+            raise UnknownFormat(f"unknown segment {name!r}")
+        queue.has_changed = queue.sessions.has_changed = False
+
+
+def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
+    if not queue.has_changed:
+        return []
+    prefix, sessions = _PREFIX + b"%016x/" % queue.number, queue.sessions
+    core = _encode_core(queue)
+    frozen: list[FrozenSegment] = [(prefix + b"core", lambda: core)]
+    if queue.dropped != DroppedRecords():
+        dropped = VERSION_BYTE + _DROPPED.pack(*astuple(queue.dropped))
+        frozen.append((prefix + b"dropped", lambda: dropped))
+    for block, rows in _changed_rows(queue).items():
+        name = prefix + b"rows/%016x" % block
+        if rows:
+            frozen.append((name, partial(encode_rows, rows)))
+        elif name in stored:
+            frozen.append((name, None))
+    if sessions.has_changed:
+        encode = partial(encode_sessions, dict(sessions)) if sessions else None
+        frozen.append((prefix + b"sessions", encode))
+        if sessions.had_consumer or sessions.presence:
+            presence = encode_presence(sessions.had_consumer, sessions.presence)
+            frozen.append((prefix + b"presence", lambda: presence))
+        elif prefix + b"presence" in stored:
+            frozen.append((prefix + b"presence", None))
+    frozen += queue.settled.freeze(prefix + b"settled/")
+    if queue.group is not None:
+        frozen += queue.group.freeze(prefix + b"group/")
+    queue.ids.changed_blocks = {}
+    queue.has_changed = sessions.has_changed = False
+    return frozen
+
+
+def _changed_rows(queue: Queue) -> dict[int, list[tuple[int, Row]]]:
+    """Returns the current rows of each changed block."""
+    found: dict[int, list[tuple[int, Row]]] = {block: [] for block in queue.ids.changed_blocks}
+    for table in queue.tables:
+        for row_id, row in table.items():
+            if (rows := found.get(row_id // ROWS_PER_BLOCK)) is not None:
+                rows.append((row_id, row))
+    return found
+
+
+def _restore_row(queue: Queue, row_id: int, row: Row) -> None:
+    if isinstance(row, Lease):
+        queue.sessions.track(row.session)
+        queue.leases.add(row, row_id)
+    elif isinstance(row, Waiting):
+        queue.waiting.add(row, row_id)
+    elif isinstance(row, Prepared):
+        queue.prepared.add(row, row_id)
+    else:
+        queue.dead_letters.add(row, row_id)
+
+
+def _encode_core(queue: Queue) -> bytes:
+    name = queue.subscription_id.encode()
+    positions = queue.settled.floor, queue.cursor, queue.seeks
+    counters = queue.next_id, queue.next_dead_letter, queue.next_session
+    head = _CORE.pack(*positions, *counters, len(name), len(queue.cancelled))
+    numbers = (*queue.cancelled, *queue.leases.recently_settled)
+    return VERSION_BYTE + head + name + struct.pack(f"<{len(numbers)}Q", *numbers)
+
+
+def _decode_core(reader: SegmentReader, number: int, context: QueueContext) -> Queue:
+    floor, cursor, seeks, *counters, id_bytes, cancelled = reader.numbers(_CORE)
+    queue = Queue(number, reader.text(id_bytes), floor, context)
+    queue.cursor, queue.seeks = cursor, seeks
+    queue.next_id, queue.dead_letters.next_number, queue.sessions.next_number = counters
+    numbers = [n for (n,) in reader.rest(_NUMBER)]
+    queue.cancelled = dict.fromkeys(numbers[:cancelled])
+    queue.leases.recently_settled = dict.fromkeys(numbers[cancelled:])
+    return queue

@@ -1,0 +1,404 @@
+"""Defines the rows and sessions of a queue subscription, and their encoding in checkpoints.
+
+Records with the same history share a row, at one bit each. A lease lies within one stored batch; a
+waiting row may span several. Rows are replaced, never modified in place.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from operator import itemgetter
+from typing import NamedTuple
+
+from node.partition.offset_bits import bytes_of, run_bits
+from node.partition.queues.turn import LEASE_EXPIRED
+from node.partition.state import VERSION_BYTE, SegmentReader, UnknownFormat
+
+# These bound the memory that each failed record takes on every replica.
+ATTEMPTS_KEPT, REASON_KEPT_MAX = 16, 200
+
+# Changes are tracked and written by block, since millions of rows may come and go between two
+# checkpoints.
+ROWS_PER_BLOCK = 256
+
+
+@dataclass(slots=True)
+class Session:
+    """Represents a consumer, which is lost once it is silent for `timeout_ms`. With a timeout of 0,
+    the session lasts as long as it holds records. `consumer_name` is only for display."""
+
+    session_id: str
+    timeout_ms: int
+    consumer_name: str
+
+
+class FailedAttempt(NamedTuple):
+    """Holds the wall time of a failure and a human-readable reason."""
+
+    at_ms: int
+    reason: str
+
+
+@dataclass(slots=True)
+class History:
+    """Holds what the records of a row have in common. Rows share it, so it is never modified.
+
+    `failed_at_ms` is the wall time of the first failed attempt, or 0. `attempts` has the last
+    ATTEMPTS_KEPT failures. Higher priorities are leased first. The records expire at wall time
+    `expires_at_ms`, or never if it is 0. RecordGroup explains `tenant`.
+
+    `was_lost` marks records that a lost consumer held. `is_suspect` marks those that the leader
+    must lease in isolation; see suspects.py.
+
+    `first_delivered_at_ms` and `delivered_at_ms` are the wall times of the first and the latest
+    lease. They are 0 for leases before machine version 7.
+    """
+
+    delivery_count: int = 0
+    failed_attempts: int = 0
+    failed_at_ms: int = 0
+    priority: int = 0
+    expires_at_ms: int = 0
+    tenant: int = 0
+    attempts: tuple[FailedAttempt, ...] = ()
+    was_lost: bool = False
+    is_suspect: bool = False
+    first_delivered_at_ms: int = 0
+    delivered_at_ms: int = 0
+
+    def delivered(self, at_ms: int) -> History:
+        """Returns the history after one more lease. An `at_ms` of 0 records no time."""
+        # Every lease of a waiting row comes here, and the constructor is faster than replace().
+        return History(
+            self.delivery_count + 1,
+            self.failed_attempts,
+            self.failed_at_ms,
+            self.priority,
+            self.expires_at_ms,
+            self.tenant,
+            self.attempts,
+            self.was_lost,
+            self.is_suspect,
+            self.first_delivered_at_ms if self.delivery_count else at_ms,
+            at_ms,
+        )
+
+    def undelivered(self) -> History:
+        """Returns the history without its latest lease, which never reached the application."""
+        if self.delivery_count > 1:
+            return replace(self, delivery_count=self.delivery_count - 1)
+        return replace(self, delivery_count=0, first_delivered_at_ms=0, delivered_at_ms=0)
+
+    @property
+    def has_just_expired(self) -> bool:
+        """Whether the latest lease ended by its deadline, and no consumer was lost."""
+        last = self.attempts[-1] if self.attempts and not self.was_lost else None
+        return (
+            last is not None and last.reason == LEASE_EXPIRED and last.at_ms >= self.delivered_at_ms
+        )
+
+    def reclaimed(self) -> History:
+        """Returns the history without its latest failed attempt."""
+        failures = self.failed_attempts - 1
+        failed_at_ms = self.failed_at_ms if failures else 0
+        return replace(
+            self, failed_attempts=failures, failed_at_ms=failed_at_ms, attempts=self.attempts[:-1]
+        )
+
+    def failed(self, at_ms: int, reason: str | None) -> History:
+        """Returns the history after one more failure. Without a reason, it keeps no attempts."""
+        attempts: tuple[FailedAttempt, ...] = ()
+        if reason is not None:
+            attempt = FailedAttempt(at_ms, reason[:REASON_KEPT_MAX])
+            attempts = (*self.attempts[1 - ATTEMPTS_KEPT :], attempt)
+        return replace(
+            self,
+            failed_attempts=self.failed_attempts + 1,
+            failed_at_ms=self.failed_at_ms or at_ms,
+            attempts=attempts,
+        )
+
+
+@dataclass(slots=True)
+class Lease:
+    """Holds records for a session until log time `expires_at_ms`, or until the session ends if that
+    is 0. The history's delivery count includes this lease.
+
+    If the records have different deadlines, `deadlines` lists (log time, bits) in order and
+    `expires_at_ms` is the earliest. `expired` has the bits of those that have already expired.
+    """
+
+    base_offset: int
+    bits: int
+    history: History
+    session: int
+    expires_at_ms: int
+    expired: int = 0
+    deadlines: tuple[tuple[int, int], ...] = ()
+
+
+@dataclass(slots=True)
+class Waiting:
+    """Holds records that may be leased from wall time `due_at_ms` on, or at once if it is 0."""
+
+    base_offset: int
+    bits: int
+    history: History
+    due_at_ms: int
+
+
+@dataclass(slots=True)
+class DeadLetters:
+    """Holds records that are in transit to the dead-letter topic, which detects repeats by number.
+    The lowest record has `first_number`, and the others follow consecutively."""
+
+    base_offset: int
+    bits: int
+    history: History
+    first_number: int
+    given_up_at_ms: int
+    reason: str
+    headers: bytes
+
+
+@dataclass(slots=True)
+class Prepared:
+    """Holds records that a transaction has taken from the lease `lease_id`, until it ends.
+
+    A commit settles them. If there is a `letter`, it gives them up with that reason and those
+    headers instead. An abort is a failed attempt.
+    """
+
+    base_offset: int
+    bits: int
+    history: History
+    transaction: int
+    lease_id: int
+    failed_attempts_max: int
+    letter: tuple[str, bytes] | None = None
+
+
+Row = Lease | Waiting | DeadLetters | Prepared
+
+
+def within(row: Row, first: int, count: int) -> int:
+    """Returns the bits of the row's records with first <= offset < first + count."""
+    shift = first - row.base_offset
+    if shift < 0:
+        count, shift = count + shift, 0
+    if count <= 0 or shift >= row.bits.bit_length():
+        return 0
+    return row.bits & run_bits(shift, min(count, row.bits.bit_length()))
+
+
+def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
+    """Returns the bits of the row's records among the sorted offsets, and adds them to `found`."""
+    end, bits = row.base_offset + row.bits.bit_length(), 0
+    for offset in offsets[bisect_left(offsets, row.base_offset) : bisect_left(offsets, end)]:
+        if bit := row.bits & 1 << (offset - row.base_offset):
+            bits |= bit
+            found[offset] = None
+    return bits
+
+
+def below(row: Row, offset: int) -> int:
+    """Returns the bits of the row's records below the offset."""
+    count = offset - row.base_offset
+    if count >= row.bits.bit_length():
+        return row.bits
+    return row.bits & run_bits(0, count) if count > 0 else 0
+
+
+@dataclass(slots=True)
+class QueueCounts:
+    """Accumulates metrics until `Queues.take_counts` resets them. They are not replicated state, so
+    no command may depend on them. node/base/counters.py defines each one."""
+
+    delivered_records: int = 0
+    redelivered_records: int = 0
+    acknowledged_records: int = 0
+    released_records: int = 0
+    failed_records: int = 0
+    dead_letters: int = 0
+    expired_leases: int = 0
+    lost_sessions: int = 0
+    retention_dropped_records: int = 0
+    ttl_dropped_records: int = 0
+    ttl_discarded_records: int = 0
+    attempt_limit_dropped_records: int = 0
+    length_limit_dropped_records: int = 0
+
+
+@dataclass(slots=True)
+class DroppedRecords:
+    """Counts the unsettled records that the broker removed from one queue, by cause.
+
+    The counts are replicated state from machine version 5 on. They include dead letters.
+    """
+
+    retention: int = 0
+    ttl: int = 0
+    attempt_limit: int = 0
+
+
+# Kind, id, base offset, bytes of bits, the history; then two numbers by kind.
+_HEAD = struct.Struct("<BQQIIIQBQIQQ")
+_LENGTHS = struct.Struct("<HI")  # of the reason and the headers of dead letters
+_ATTEMPT = struct.Struct("<QH")  # wall time, length of the reason
+_SESSION = struct.Struct("<QQHH")  # number, timeout, lengths of the id and the name
+_LEASE, _WAITING, _DEAD_LETTERS = 1, 2, 3
+_PREPARED = 4  # from version 12 on
+_PREPARED_TAIL = struct.Struct("<I?")  # the limit of failed attempts, whether a letter follows
+_HAS_ATTEMPTS = 0x80  # a flag in the kind: a count and the attempts follow the bits
+_WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more flags, from version 5 on
+_HAS_DELIVERY_TIMES = 0x08  # from version 7 on
+_KIND_MASK = 0x07
+_DELIVERY_TIMES = struct.Struct("<QQ")
+_DEADLINE = struct.Struct("<QI")  # log time, bytes of bits
+
+
+def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
+    """Encodes the rows in the order of their ids."""
+    parts = [VERSION_BYTE]
+    for row_id, row in sorted(rows, key=itemgetter(0)):
+        match row:
+            case Lease():
+                kind, first, second = _LEASE, row.session, row.expires_at_ms
+            case Waiting():
+                kind, first, second = _WAITING, row.due_at_ms, 0
+            case DeadLetters():
+                kind, first, second = _DEAD_LETTERS, row.first_number, row.given_up_at_ms
+            case Prepared():
+                kind, first, second = _PREPARED, row.transaction, row.lease_id
+        history = row.history
+        kind |= _HAS_ATTEMPTS if history.attempts else 0
+        kind |= _WAS_LOST * history.was_lost | _IS_SUSPECT * history.is_suspect
+        kind |= _HAS_DELIVERY_TIMES if history.delivered_at_ms else 0
+        deadlines = _encode_deadlines(row) if type(row) is Lease else b""
+        kind |= _HAS_DEADLINES if deadlines else 0
+        size = (row.bits.bit_length() + 7) // 8
+        parts.append(
+            _HEAD.pack(
+                kind,
+                row_id,
+                row.base_offset,
+                size,
+                history.delivery_count,
+                history.failed_attempts,
+                history.failed_at_ms,
+                history.priority,
+                history.expires_at_ms,
+                history.tenant,
+                first,
+                second,
+            )
+        )
+        parts.append(row.bits.to_bytes(size, "little"))
+        if history.attempts:
+            parts += _encode_attempts(history.attempts)
+        if history.delivered_at_ms:
+            times = history.first_delivered_at_ms, history.delivered_at_ms
+            parts.append(_DELIVERY_TIMES.pack(*times))
+        parts.append(deadlines)
+        if type(row) is DeadLetters:
+            parts.append(_encode_letter(row.reason, row.headers))
+        elif type(row) is Prepared:
+            parts.append(_PREPARED_TAIL.pack(row.failed_attempts_max, row.letter is not None))
+            parts.append(_encode_letter(*row.letter) if row.letter is not None else b"")
+    return b"".join(parts)
+
+
+def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
+    """Reverses `encode_rows`. Raises UnknownFormat."""
+    reader = SegmentReader(name, data)
+    rows: list[tuple[int, Row]] = []
+    for flags, row_id, base_offset, size, *numbers, first, second in reader.rows(_HEAD):
+        bits = int.from_bytes(reader.take(size), "little")
+        history = History(*numbers)
+        history.was_lost, history.is_suspect = bool(flags & _WAS_LOST), bool(flags & _IS_SUSPECT)
+        kind = flags & _KIND_MASK
+        if flags & _HAS_ATTEMPTS:
+            history.attempts = _decode_attempts(reader)
+        if flags & _HAS_DELIVERY_TIMES:
+            history.first_delivered_at_ms, history.delivered_at_ms = reader.numbers(_DELIVERY_TIMES)
+        common = base_offset, bits, history
+        if kind == _LEASE:
+            expired, deadlines = _decode_deadlines(reader) if flags & _HAS_DEADLINES else (0, ())
+            rows.append((row_id, Lease(*common, first, second, expired, deadlines)))
+        elif kind == _WAITING:
+            rows.append((row_id, Waiting(*common, first)))
+        elif kind == _DEAD_LETTERS:
+            rows.append((row_id, DeadLetters(*common, first, second, *_decode_letter(reader))))
+        elif kind == _PREPARED:
+            failed_attempts_max, has_letter = reader.numbers(_PREPARED_TAIL)
+            letter = _decode_letter(reader) if has_letter else None
+            rows.append((row_id, Prepared(*common, first, second, failed_attempts_max, letter)))
+        else:
+            raise UnknownFormat(f"segment {name!r} has a row of unknown kind {kind}")
+    return rows
+
+
+def _encode_letter(reason: str, headers: bytes) -> bytes:
+    text = reason.encode()
+    return _LENGTHS.pack(len(text), len(headers)) + text + headers
+
+
+def _decode_letter(reader: SegmentReader) -> tuple[str, bytes]:
+    reason_bytes, header_bytes = reader.numbers(_LENGTHS)
+    return reader.text(reason_bytes), reader.take(header_bytes)
+
+
+def _encode_deadlines(lease: Lease) -> bytes:
+    """Encodes a count, the expired records and each deadline; nothing for a uniform lease."""
+    if not (lease.expired or lease.deadlines):
+        return b""
+    parts = [bytes((len(lease.deadlines),))]
+    for at_ms, bits in ((0, lease.expired), *lease.deadlines):
+        data = bytes_of(bits)
+        parts += (_DEADLINE.pack(at_ms, len(data)), data)
+    return b"".join(parts)
+
+
+def _decode_deadlines(reader: SegmentReader) -> tuple[int, tuple[tuple[int, int], ...]]:
+    groups = []
+    for _ in range(1 + reader.take(1)[0]):
+        at_ms, size = reader.numbers(_DEADLINE)
+        groups.append((at_ms, int.from_bytes(reader.take(size), "little")))
+    return groups[0][1], tuple(groups[1:])
+
+
+def _encode_attempts(attempts: Sequence[FailedAttempt]) -> Iterator[bytes]:
+    yield bytes((len(attempts),))
+    for at_ms, text in attempts:
+        reason = text.encode()
+        yield _ATTEMPT.pack(at_ms, len(reason)) + reason
+
+
+def _decode_attempts(reader: SegmentReader) -> tuple[FailedAttempt, ...]:
+    attempts = []
+    for _ in range(reader.take(1)[0]):
+        at_ms, size = reader.numbers(_ATTEMPT)
+        attempts.append(FailedAttempt(at_ms, reader.text(size)))
+    return tuple(attempts)
+
+
+def encode_sessions(sessions: dict[int, Session]) -> bytes:
+    parts = [VERSION_BYTE]
+    for number, session in sessions.items():
+        session_id, consumer_name = session.session_id.encode(), session.consumer_name.encode()
+        parts.append(_SESSION.pack(number, session.timeout_ms, len(session_id), len(consumer_name)))
+        parts += (session_id, consumer_name)
+    return b"".join(parts)
+
+
+def decode_sessions(name: bytes, data: bytes) -> dict[int, Session]:
+    """Reverses `encode_sessions`. Raises UnknownFormat."""
+    reader = SegmentReader(name, data)
+    sessions: dict[int, Session] = {}
+    for number, timeout_ms, id_bytes, name_bytes in reader.rows(_SESSION):
+        session_id, consumer_name = reader.text(id_bytes), reader.text(name_bytes)
+        sessions[number] = Session(session_id, timeout_ms, consumer_name)
+    return sessions

@@ -1,0 +1,287 @@
+"""Holds the sessions of one queue and each kind of its rows, in separate tables.
+
+A table is a dict, so that the queue's leader reads it without a Python call. Change it only through
+the methods defined here, which maintain its totals, its indexes and the checkpoint's change marks.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from node.partition.queues.lease_deadlines import reduced_to
+from node.partition.queues.presence import SessionPresence
+from node.partition.queues.rows import (
+    ROWS_PER_BLOCK,
+    DeadLetters,
+    Lease,
+    Prepared,
+    Row,
+    Session,
+    Waiting,
+)
+
+SETTLED_LEASES_KEPT = 1_024
+
+R = TypeVar("R", bound=Row)
+
+
+class SessionTable(dict[int, Session]):
+    """Maps numbers to the open sessions. A number is never reused.
+
+    Invariants:
+    - `numbers` maps the id of each open session to its number.
+    - `lease_ids` and `held_records` have an entry for each open session, which LeaseTable updates.
+    - `presence` has entries only for open sessions that a protocol adapter shares.
+    """
+
+    def __init__(self) -> None:
+        self.next_number = 1
+        self.numbers: dict[str, int] = {}
+        self.lease_ids: dict[int, dict[int, None]] = {}
+        self.held_records: dict[int, int] = {}
+        self.presence: dict[int, SessionPresence] = {}
+        self.had_consumer = False
+        self.has_changed = True  # since the last checkpoint
+
+    def put(self, session: Session, number: int = 0) -> int:
+        """Opens or updates a session and returns its number. Only a restore passes `number`."""
+        if not (number := number or self.numbers.get(session.session_id, 0)):
+            number, self.next_number = self.next_number, self.next_number + 1
+        self[number] = session
+        self.numbers[session.session_id] = number
+        self.track(number)
+        self.has_changed = True
+        return number
+
+    def track(self, number: int) -> None:
+        """Prepares a session to hold leases. A checkpoint lists leases before their sessions."""
+        self.lease_ids.setdefault(number, {})
+        self.held_records.setdefault(number, 0)
+
+    def remove(self, number: int) -> None:
+        """Removes a session that holds no lease."""
+        del self.numbers[self.pop(number).session_id]
+        del self.lease_ids[number], self.held_records[number]
+        self.presence.pop(number, None)
+        self.has_changed = True
+
+    def record_presence(self, column: tuple[int, ...], *, had_consumer: bool) -> None:
+        """Applies `QueueTurn.presence` and `QueueTurn.had_consumer`."""
+        self.had_consumer |= had_consumer
+        self.has_changed = True
+        for number, consumers, is_exclusive in zip(*[iter(column)] * 3, strict=True):
+            if number in self:
+                self.presence[number] = SessionPresence(consumers, bool(is_exclusive))
+
+
+class RowIds:
+    """Allocates the ids of all rows of a queue, and lists the blocks of ids that have changed.
+
+    Ids only increase, and records that move to another table get a new one. A reader, including a
+    new leader, therefore finds every new row by scanning from the last id that it has seen.
+    """
+
+    __slots__ = ("changed_blocks", "next")
+
+    def __init__(self) -> None:
+        self.next = 1
+        self.changed_blocks: dict[int, None] = {}  # since the last checkpoint
+
+    def allocate(self) -> int:
+        row_id, self.next = self.next, self.next + 1
+        self.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        return row_id
+
+
+class RowTable(dict[int, R]):
+    """Maps ids to rows, in ascending order. Only a restore passes a `row_id` to `add`.
+
+    Invariants: no row is empty, `records` counts the records of all rows, and every change marks
+    the row's block in `ids`.
+    """
+
+    __slots__ = ("ids", "records")
+
+    def __init__(self, ids: RowIds) -> None:
+        self.ids = ids
+        self.records = 0
+
+    @abstractmethod
+    def remove(self, row_id: int, row: R, bits: int) -> None:
+        """Removes the records in `bits`, and stores any rest of `row` under the same id."""
+
+    def remove_selected(self, select: Callable[[R], int]) -> list[tuple[int, int]]:
+        """Removes the bits that `select` returns for each row. Returns them with their bases."""
+        removed = []
+        for row_id, row in list(self.items()):
+            if bits := select(row):
+                self.remove(row_id, row, bits)
+                removed.append((row.base_offset, bits))
+        return removed
+
+
+class LeaseTable(RowTable[Lease]):
+    """Holds the records that consumers are processing.
+
+    Invariants:
+    - Each lease belongs to an open session, and is counted in that session's totals.
+    - A session without a timeout ends with its last lease.
+    - `recently_settled` has the last SETTLED_LEASES_KEPT leases that ended with an acknowledgement,
+      so that a repeated acknowledgement without offsets is recognized.
+    """
+
+    __slots__ = ("_sessions", "recently_settled")
+
+    def __init__(self, ids: RowIds, sessions: SessionTable) -> None:
+        super().__init__(ids)
+        self.recently_settled: dict[int, None] = {}
+        self._sessions = sessions
+
+    def add(self, lease: Lease, row_id: int = 0) -> int:
+        """Adds a lease and returns its number of records."""
+        row_id, count = row_id or self.ids.allocate(), lease.bits.bit_count()
+        self[row_id] = lease
+        self.records += count
+        self._sessions.lease_ids[lease.session][row_id] = None
+        self._sessions.held_records[lease.session] += count
+        return count
+
+    def remove(self, row_id: int, row: Lease, bits: int) -> None:
+        count, sessions = bits.bit_count(), self._sessions
+        self.records -= count
+        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        sessions.held_records[row.session] -= count
+        if rest := row.bits ^ bits:
+            self[row_id] = reduced_to(row, rest)
+            return
+        lease_ids = sessions.lease_ids[row.session]
+        del self[row_id], lease_ids[row_id]
+        if not lease_ids and not sessions[row.session].timeout_ms:
+            sessions.remove(row.session)
+
+    def reschedule(self, row_id: int, lease: Lease) -> None:
+        """Replaces a lease with one that differs only in its deadlines."""
+        self[row_id] = lease
+        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+
+    def note_settled(self, row_id: int) -> None:
+        self.recently_settled[row_id] = None
+        if len(self.recently_settled) > SETTLED_LEASES_KEPT:
+            del self.recently_settled[next(iter(self.recently_settled))]
+
+    def end_session(self, number: int) -> list[Lease]:
+        """Removes an open session and returns its leases, whose records the caller must place."""
+        leases = {row_id: self[row_id] for row_id in self._sessions.lease_ids[number]}
+        for row_id, lease in leases.items():
+            self.remove(row_id, lease, lease.bits)
+        if number in self._sessions:  # It may have ended with its last lease.
+            self._sessions.remove(number)
+        return list(leases.values())
+
+
+class WaitingTable(RowTable[Waiting]):
+    """Holds the records below the cursor that wait for their first or next lease.
+
+    Invariant: `delayed_records` counts the records of the rows with a due time, even a past one.
+    """
+
+    __slots__ = ("delayed_records",)
+
+    def __init__(self, ids: RowIds) -> None:
+        super().__init__(ids)
+        self.delayed_records = 0
+
+    def add(self, row: Waiting, row_id: int = 0) -> None:
+        self[row_id or self.ids.allocate()] = row
+        count = row.bits.bit_count()
+        self.records += count
+        self.delayed_records += count if row.due_at_ms else 0
+
+    def enlarge(self, row_id: int, row: Waiting, added_records: int) -> None:
+        """Replaces a row with one that has more records."""
+        self[row_id] = row
+        self.records += added_records
+        self.delayed_records += added_records if row.due_at_ms else 0
+        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+
+    def reschedule(self, row_id: int, row: Waiting) -> None:
+        """Replaces a row with one that has the same records and a due time."""
+        if not self[row_id].due_at_ms:
+            self.delayed_records += row.bits.bit_count()
+        self.enlarge(row_id, row, 0)
+
+    def remove(self, row_id: int, row: Waiting, bits: int) -> None:
+        count = bits.bit_count()
+        self.records -= count
+        self.delayed_records -= count if row.due_at_ms else 0
+        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        if row.bits == bits:
+            del self[row_id]
+        else:
+            self[row_id] = replace(row, bits=row.bits ^ bits)
+
+
+class PreparedTable(RowTable[Prepared]):
+    """Holds the records whose acknowledgement waits for the outcome of a transaction.
+
+    Invariant: `by_transaction` lists the ids of each transaction's rows in ascending order, and has
+    no empty entry.
+    """
+
+    __slots__ = ("by_transaction",)
+
+    def __init__(self, ids: RowIds) -> None:
+        super().__init__(ids)
+        self.by_transaction: dict[int, dict[int, None]] = {}
+
+    def add(self, row: Prepared, row_id: int = 0) -> None:
+        row_id = row_id or self.ids.allocate()
+        self[row_id] = row
+        self.records += row.bits.bit_count()
+        self.by_transaction.setdefault(row.transaction, {})[row_id] = None
+
+    def remove(self, row_id: int, row: Prepared, bits: int) -> None:
+        self.records -= bits.bit_count()
+        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        if row.bits != bits:
+            self[row_id] = replace(row, bits=row.bits ^ bits)
+            return
+        row_ids = self.by_transaction[row.transaction]
+        del self[row_id], row_ids[row_id]
+        if not row_ids:
+            del self.by_transaction[row.transaction]
+
+
+class DeadLetterTable(RowTable[DeadLetters]):
+    """Holds the records that were given up and are not yet stored in the dead-letter topic.
+
+    Invariants: each record has a number below `next_number`, by which that topic detects repeats.
+    Numbers increase with row ids, are consecutive within a row, and never change. `remove` must
+    therefore take either the lowest or the highest records of a row.
+    """
+
+    __slots__ = ("next_number",)
+
+    def __init__(self, ids: RowIds) -> None:
+        super().__init__(ids)
+        self.next_number = 1
+
+    def add(self, row: DeadLetters, row_id: int = 0) -> None:
+        """Adds a row. Unless it is restored, its `first_number` must be `next_number`."""
+        self[row_id or self.ids.allocate()] = row
+        self.records += row.bits.bit_count()
+        self.next_number = max(self.next_number, row.first_number + row.bits.bit_count())
+
+    def remove(self, row_id: int, row: DeadLetters, bits: int) -> None:
+        count, rest = bits.bit_count(), row.bits ^ bits
+        self.records -= count
+        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        if not rest:
+            del self[row_id]
+            return
+        are_lowest = (bits & -bits) < (rest & -rest)
+        first_number = row.first_number + count if are_lowest else row.first_number
+        self[row_id] = replace(row, bits=rest, first_number=first_number)

@@ -1,0 +1,142 @@
+"""Moves pending entries between consumers. Idle times are checked here, so one claimer wins."""
+
+from __future__ import annotations
+
+from itertools import groupby, islice
+
+from node.partition.queues.rows import Waiting
+from node.partition.redis_groups.chunk import CHUNK_OFFSETS, NO_CONSUMER, Pending
+from node.partition.redis_groups.context import (
+    DELIVERIES_MAX,
+    StepContext,
+    delivered_again,
+    history_of,
+)
+from node.partition.redis_groups.group import PENDING_MAX, idle_stamp_max
+from node.partition.redis_groups.ids import add_entry, id_message, id_of, ids_of
+from node.v1 import pending_pb2 as pb
+
+_EXAMINED_PER_CLAIM = 10  # by XAUTOCLAIM
+_NACKED = "the consumer released the entry with XNACK"
+
+
+def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    if (consumer := context.see(step, result)) is None:
+        return
+    group, now_ms = context.group, context.now_ms
+    if step.HasField("id") and (last_id := id_of(step.id)) > (group.last_id or 0):
+        group.last_id = last_id
+        context.queue.skip_to(min(step.position, context.machine.stable_offset))
+    at_ms = now_ms - step.idle_ms if step.HasField("idle_ms") else now_ms
+    at_ms = step.time_ms if step.HasField("time_ms") else at_ms
+    at_ms = at_ms if 0 <= at_ms <= now_ms else now_ms
+    stamp_max = idle_stamp_max(now_ms, step.min_idle_ms)
+    for at, entry_id in enumerate(ids_of(step.entries)):
+        if (entry := group.pending.get(entry_id) or _forced(context, step, at, 1)) is None:
+            continue
+        if not context.is_stored(entry.offset):
+            group.pending.remove_range(entry.offset, entry.offset + 1)
+        elif entry.stamp <= stamp_max or not step.min_idle_ms:
+            _take(context, step, entry, consumer.number, at_ms, result)
+    if result.entries.ms:
+        context.activate(consumer)
+
+
+def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    if (consumer := context.see(step, result)) is None:
+        return
+    pending, now_ms = context.group.pending, context.now_ms
+    stamp_max = idle_stamp_max(now_ms, step.min_idle_ms)
+    entries, chosen = pending.scan(id_of(step.id)), list[Pending]()
+    for entry in islice(entries, step.count * _EXAMINED_PER_CLAIM):
+        if entry.stamp <= stamp_max or not step.min_idle_ms or not context.is_stored(entry.offset):
+            chosen.append(entry)
+            if len(chosen) == step.count:
+                break
+    if (following := next(entries, None)) is not None:
+        result.next.CopyFrom(id_message(following.id))
+    for entry in chosen:
+        if context.is_stored(entry.offset):
+            _take(context, step, entry, consumer.number, now_ms, result)
+        else:
+            pending.remove_range(entry.offset, entry.offset + 1)
+            add_entry(result.deleted, entry.id, entry.offset)
+    if result.entries.ms:
+        context.activate(consumer)
+
+
+def _take(
+    context: StepContext,
+    step: pb.GroupStep,
+    entry: Pending,
+    consumer: int,
+    at_ms: int,
+    result: pb.StepResult,
+) -> None:
+    if entry.offset in context.group.staged:
+        return
+    if step.HasField("retry_count"):
+        deliveries = step.retry_count
+    elif step.just_id:
+        deliveries = entry.deliveries
+    elif context.gives_up(entry):
+        return
+    else:
+        deliveries = delivered_again(entry)
+    context.redeliver(entry, consumer, context.group.stamp(at_ms), deliveries)
+    add_entry(result.entries, entry.id, entry.offset)
+
+
+def _forced(context: StepContext, step: pb.GroupStep, at: int, deliveries: int) -> Pending | None:
+    """Returns the entry that FORCE creates. Its record stays wherever the queue has it."""
+    entries = step.entries
+    if not step.force or not context.is_stored(offset := entries.offsets[at]):
+        return None
+    if context.group.pending.count >= PENDING_MAX:
+        return None
+    return Pending(offset, entries.ms[at], entries.seq[at], NO_CONSUMER, -1, deliveries, 0)
+
+
+def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    """Takes entries from their consumers. They stay pending, and any claim succeeds."""
+    group, is_fatal = context.group, step.mode == pb.GroupStep.MODE_FATAL
+    for at, entry_id in enumerate(ids_of(step.entries)):
+        if (entry := group.pending.get(entry_id) or _forced(context, step, at, 0)) is None:
+            continue
+        result.count += 1
+        if step.HasField("retry_count"):
+            deliveries = step.retry_count
+        elif step.mode == pb.GroupStep.MODE_SILENT:
+            deliveries = max(0, entry.deliveries - 1)
+        elif context.gives_up(entry, _NACKED, is_fatal=is_fatal):
+            continue
+        else:
+            deliveries = DELIVERIES_MAX if is_fatal else entry.deliveries
+        stamp = group.release_stamp()
+        group.pending.put(entry._replace(consumer=NO_CONSUMER, stamp=stamp, deliveries=deliveries))
+        context.queue.context.counts.released_records += 1
+
+
+def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    """Returns the listed entries, or up to `count` of a consumer's, to the queue."""
+    group, queue = context.group, context.queue
+    consumer = None if step.HasField("entries") else group.consumers.get(step.consumer)
+    if consumer is None:
+        own = list(filter(None, map(group.pending.get, sorted(set(ids_of(step.entries))))))
+    else:
+        own = list(islice(group.pending.scan(consumer=consumer.number), step.count))
+    for _, similar in groupby(own, lambda one: (one.offset // CHUNK_OFFSETS, one.deliveries)):
+        if not queue.has_room_for_rows:
+            result.limit = "rows_per_queue"
+            return
+        entries = list(similar)
+        for entry in entries:
+            group.pending.let_go(entry.offset, entry.offset + 1)
+            group.pending.remove_range(entry.offset, entry.offset + 1)
+        base = entries[0].offset
+        if bits := sum(1 << entry.offset - base for entry in entries if entry.holds):
+            queue.waiting.add(Waiting(base, bits, history_of(entries[0]), 0))
+        queue.context.counts.released_records += len(entries)
+        result.count += len(entries)
+    if consumer is not None and step.force and consumer.number not in group.pending.by_consumer:
+        group.consumers.remove(consumer)

@@ -1,0 +1,79 @@
+"""Holds what the steps of one ChangeGroup command share, and the rules common to several kinds."""
+
+from __future__ import annotations
+
+from node.partition.queues.queue import Queue
+from node.partition.queues.requeuer import Requeuer
+from node.partition.queues.rows import History, Waiting
+from node.partition.queues.turn import QueueTurn
+from node.partition.redis_groups.chunk import Pending
+from node.partition.redis_groups.consumers import Consumer
+from node.partition.redis_groups.group import StreamGroup
+from node.partition.redis_streams.partition import Partition
+from node.v1 import pending_pb2 as pb
+
+DELIVERIES_MAX = (1 << 63) - 1  # XNACK FATAL sets this count, and it stays.
+
+_CLAIMED = "the entry was claimed from its consumer"
+
+
+class StepContext:
+    """Has no state that outlives its command."""
+
+    def __init__(
+        self, machine: Partition, queue: Queue, group: StreamGroup, failed_attempts_max: int = 0
+    ) -> None:
+        self.machine = machine
+        self.queue = queue
+        self.group = group
+        self.now_ms = machine.wall_time_ms
+        self._failed_attempts_max = failed_attempts_max
+
+    def see(self, step: pb.GroupStep, result: pb.StepResult) -> Consumer | None:
+        """Returns the step's consumer, or refuses the step if a new one does not fit."""
+        consumer = self.group.consumers.see(
+            step.consumer, self.now_ms, self.group.pending.by_consumer
+        )
+        if consumer is None:
+            result.limit = "consumers_per_group"
+        return consumer
+
+    def activate(self, consumer: Consumer) -> None:
+        self.group.consumers.put(Consumer(consumer.number, self.now_ms, self.now_ms, consumer.name))
+
+    def is_stored(self, offset: int) -> bool:
+        return (
+            0 <= offset < self.machine.stable_offset and self.machine.live_offset(offset) == offset
+        )
+
+    def redeliver(self, entry: Pending, consumer: int, stamp: int, deliveries: int) -> None:
+        changed = Pending(
+            entry.offset, entry.ms, entry.seq, consumer, stamp, deliveries, entry.holds
+        )
+        self.group.pending.put(changed)
+        if deliveries > entry.deliveries:
+            self.queue.count_delivered(1)
+            self.queue.context.counts.redelivered_records += 1
+
+    def gives_up(self, entry: Pending, reason: str = _CLAIMED, *, is_fatal: bool = False) -> bool:
+        """Makes the entry a dead letter if its subscription allows it no further attempt."""
+        limit, queue = self._failed_attempts_max, self.queue
+        is_last = limit > 0 and (is_fatal or entry.deliveries >= limit)
+        if not (is_last and entry.holds) or queue.is_backpressured:
+            return False
+        self.group.pending.let_go(entry.offset, entry.offset + 1)
+        self.group.pending.remove_range(entry.offset, entry.offset + 1)
+        history = history_of(entry)
+        history.failed_attempts = max(0, history.delivery_count - 1)
+        rules = QueueTurn(queue.number, history.failed_attempts + 1, keeps_attempts=True)
+        Requeuer(queue, rules, self.now_ms).fail(Waiting(entry.offset, 1, history, 0), 1, reason)
+        return True
+
+
+def delivered_again(entry: Pending) -> int:
+    return min(entry.deliveries + 1, DELIVERIES_MAX)
+
+
+def history_of(entry: Pending) -> History:
+    """Returns the history of a row that takes over the entry's record."""
+    return History(min(entry.deliveries, 1 << 30), delivered_at_ms=entry.delivered_at_ms)

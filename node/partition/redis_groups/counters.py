@@ -1,0 +1,57 @@
+"""Derives a group's `entries-read` and `lag` by the rules that Redis documents.
+
+Both are unknown, which is None here, where deletions make the position of an id uncertain.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from node.partition.redis_groups.ids import id_of
+from node.v1 import pending_pb2 as pb
+
+
+class StreamCounts(NamedTuple):
+    """Holds the fields of StreamFacts, with ids as integers."""
+
+    length: int
+    added: int
+    first_id: int
+    last_id: int
+    max_deleted_id: int
+
+    @classmethod
+    def of(cls, facts: pb.StreamFacts) -> StreamCounts:
+        ids = map(id_of, (facts.first_id, facts.last_id, facts.max_deleted_id))
+        return cls(facts.length, facts.entries_added, *ids)
+
+    def read_after(self, read: int | None, last_id: int, delivered: list[int]) -> int | None:
+        """Returns the read counter of a group at `last_id` once it has received these ids."""
+        for done, entry_id in enumerate(delivered):
+            if read is not None and last_id >= self.first_id and not self._has_gaps_from(last_id):
+                return read + len(delivered) - done
+            read, last_id = self._entries_up_to(entry_id), entry_id
+        return read
+
+    def lag(self, read: int | None, last_id: int) -> int | None:
+        if not self.added or not self.length:
+            return 0
+        if max(last_id, self.max_deleted_id) < self.first_id:
+            return self.length
+        if read is None or self._has_gaps_from(last_id):
+            read = self._entries_up_to(last_id)
+        return None if read is None else self.added - read
+
+    def _has_gaps_from(self, entry_id: int) -> bool:
+        return bool(self.length and self.max_deleted_id) and entry_id <= self.max_deleted_id
+
+    def _entries_up_to(self, entry_id: int) -> int | None:
+        if not self.added or (not self.length and entry_id <= self.last_id):
+            return self.added
+        if 0 < entry_id < self.max_deleted_id:
+            return None
+        if entry_id == self.last_id:
+            return self.added
+        if entry_id > min(self.first_id, self.last_id) or self.max_deleted_id >= self.first_id:
+            return None
+        return self.added - self.length + (entry_id == self.first_id)

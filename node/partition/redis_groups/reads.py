@@ -1,0 +1,174 @@
+"""Applies the reads of a consumer group: new entries, idle ones, and a consumer's history."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from heapq import heapify, heappop, heappush
+from itertools import islice
+
+from node.partition.offset_bits import run_bits
+from node.partition.queues.rows import within
+from node.partition.redis_groups.chunk import Chunk, Pending
+from node.partition.redis_groups.context import StepContext, delivered_again
+from node.partition.redis_groups.counters import StreamCounts
+from node.partition.redis_groups.group import PENDING_MAX, idle_stamp_max
+from node.partition.redis_groups.ids import add_entry, id_of
+from node.v1 import pending_pb2 as pb
+
+_SPAN_OFFSETS_MAX = 16_384  # of one move of the cursor, which bounds the size of its bitmap
+
+
+class NewEntries:
+    """Hands out the window of one command to its reads, in order."""
+
+    def __init__(self, context: StepContext, change: pb.GroupChange) -> None:
+        window = self._window = change.window
+        self._context = context
+        self._stream = StreamCounts.of(change.stream)
+        self._offsets = list(window.fresh.offsets)
+        self._ms, self._seq = list(window.fresh.ms), list(window.fresh.seq)
+        self._waiting_done = 0
+        self._is_shared = False  # An earlier read has taken from the window.
+
+    def read(self, step: pb.GroupStep, result: pb.StepResult) -> None:
+        context, window = self._context, self._window
+        queue, group, wanted = context.queue, context.group, step.count
+        fresh = len(self._offsets) - bisect_left(self._offsets, queue.cursor)
+        left = fresh + len(window.rows) - self._waiting_done
+        is_short = left < wanted if self._is_shared else not left
+        if window.seeks != queue.seeks or (is_short and not window.is_complete):
+            result.is_postponed = True
+            return
+        if (consumer := context.see(step, result)) is None:
+            return
+        if step.HasField("min_idle_ms"):
+            _claim_idle(context, step, consumer.number, result)
+        claimed = len(result.entries.ms)
+        if not step.no_ack:
+            wanted = min(wanted, claimed + max(0, PENDING_MAX - group.pending.count))
+            if not wanted and left:
+                result.limit = "pending_entries_per_group"
+                return
+        owner = 0 if step.no_ack else consumer.number
+        self._take_waiting(wanted - claimed, owner, result.entries)
+        self._take_fresh(wanted - len(result.entries.ms), owner, result.entries)
+        if new := len(result.entries.ms) - claimed:
+            self._is_shared = True
+            queue.count_delivered(new)
+            queue.count_acknowledged(new if step.no_ack else 0)
+        if claimed or (new and owner):
+            context.activate(consumer)
+
+    def _take_waiting(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
+        context, rows, entries = self._context, self._window.rows, self._window.waiting
+        queue, group = context.queue, context.group
+        while wanted and (at := self._waiting_done) < len(rows):
+            self._waiting_done += 1
+            row, offset = queue.waiting.get(rows[at]), entries.offsets[at]
+            if row is None or not (bit := within(row, offset, 1)):
+                continue
+            queue.waiting.remove(rows[at], row, bit)
+            queue.withdrawals += 1  # The leader's index of the rows follows this count.
+            stamp, deliveries = group.stamp(context.now_ms), row.history.delivery_count + 1
+            entry = Pending(offset, entries.ms[at], entries.seq[at], owner, stamp, deliveries, 1)
+            if owner:
+                group.pending.put(entry)
+            else:
+                queue.settled.add(offset, 1)
+            queue.context.counts.redelivered_records += deliveries > 1
+            group.last_id = max(group.last_id or 0, entry.id)
+            add_entry(taken, entry.id, offset)
+            wanted -= 1
+
+    def _take_fresh(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
+        context, known = self._context, self._offsets
+        queue, group = context.queue, context.group
+        queue.skip_to(self._window.first_offset)
+        while wanted and (first := bisect_left(known, base := queue.cursor)) < len(known):
+            end = min(first + wanted, bisect_left(known, base + _SPAN_OFFSETS_MAX, first))
+            if end == first:
+                queue.skip_to(known[first])
+                continue
+            offsets, ms, seq = known[first:end], self._ms[first:end], self._seq[first:end]
+            span = offsets[-1] + 1 - base
+            bits = unused = queue.advance(span, is_for_group=True)
+            if len(offsets) == span and bits == run_bits(0, span):
+                unused = 0
+            else:  # Some were deleted or cancelled.
+                kept = [at for at, offset in enumerate(offsets) if bits >> offset - base & 1]
+                offsets, ms, seq = ([column[at] for at in kept] for column in (offsets, ms, seq))
+                unused ^= sum(1 << offset - base for offset in offsets)
+            if owner:
+                group.pending.add_delivered(offsets, ms, seq, owner, group.stamp(context.now_ms))
+            if settled := unused if owner else bits:
+                queue.settled.add(base, settled)
+            if offsets:
+                self._count_read([n << 64 | m for n, m in zip(ms, seq, strict=True)])
+            taken.offsets.extend(offsets)
+            taken.ms.extend(ms)
+            taken.seq.extend(seq)
+            wanted -= len(offsets)
+
+    def _count_read(self, ids: list[int]) -> None:
+        group = self._context.group
+        last_id = group.last_id or 0
+        group.entries_read = self._stream.read_after(group.entries_read, last_id, ids)
+        group.last_id = max(last_id, ids[-1])
+
+
+def read_history(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    """Delivers a consumer's entries again. A deleted one is listed, but does not change."""
+    if (consumer := context.see(step, result)) is None:
+        return
+    group = context.group
+    stamp = group.stamp(context.now_ms)
+    own = group.pending.scan(id_of(step.id), consumer=consumer.number)
+    for entry in list(islice(own, step.count)):
+        add_entry(result.entries, entry.id, entry.offset)
+        if context.is_stored(entry.offset):
+            context.redeliver(entry, consumer.number, stamp, delivered_again(entry))
+
+
+def _claim_idle(
+    context: StepContext, step: pb.GroupStep, consumer: int, result: pb.StepResult
+) -> None:
+    """Claims the entries that have been idle the longest, for the option CLAIM."""
+    group, now_ms = context.group, context.now_ms
+    for entry in idle_entries(context, idle_stamp_max(now_ms, step.min_idle_ms), step.count):
+        if context.gives_up(entry):
+            continue
+        add_entry(result.entries, entry.id, entry.offset)
+        result.idle_ms.append(max(0, now_ms - entry.delivered_at_ms))
+        result.delivery_counts.append(entry.deliveries)
+        context.redeliver(entry, consumer, group.stamp(now_ms), delivered_again(entry))
+
+
+def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pending]:
+    """Returns up to `count` claimable entries with the lowest stamps, and changes nothing."""
+    group, machine = context.group, context.machine
+
+    def claimable(chunk: Chunk) -> Iterator[tuple[int, int, int]]:
+        base, stamps = chunk.offsets[0], chunk.stamps
+        stored = machine.stored_bits(base, chunk.offsets[-1] + 1 - base)
+        for at in sorted(range(len(chunk)), key=stamps.__getitem__):
+            if stamps[at] > stamp_max:
+                return
+            if stored >> (offset := chunk.offsets[at]) - base & 1 and offset not in group.staged:
+                yield stamps[at], offset, at
+
+    # An item stands for a chunk until it is opened, and then for the chunk's oldest entry left.
+    heap = [
+        (chunk.oldest, chunk.offsets[0], -1, chunk, claimable(chunk))
+        for chunk in group.pending.chunks_from(machine.first_offset)
+        if chunk.oldest <= stamp_max
+    ]
+    heapify(heap)
+    found: list[Pending] = []
+    while heap and len(found) < count:
+        _, _, at, chunk, rest = heappop(heap)
+        if at >= 0:
+            found.append(chunk[at])
+        if (following := next(rest, None)) is not None:
+            heappush(heap, (*following, chunk, rest))
+    return found

@@ -1,0 +1,167 @@
+"""Applies the command ChangeGroup, whose steps are the commands of a group's clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
+from node.partition.offset_bits import bits_at, run_bits
+from node.partition.redis_groups import claims, references
+from node.partition.redis_groups.chunk import CHUNK_OFFSETS
+from node.partition.redis_groups.context import StepContext
+from node.partition.redis_groups.group import StreamGroup
+from node.partition.redis_groups.ids import id_of, ids_of
+from node.partition.redis_groups.reads import NewEntries, read_history
+from node.partition.redis_streams.ids import Deletion
+from node.partition.redis_streams.partition import Partition
+from node.partition.redis_streams.removal import delete_entries
+from node.v1 import pending_pb2 as pb
+
+_Step = pb.GroupStep
+_NOT_PENDING, _DELETED, _STILL_REFERENCED = -1, 1, 2
+_UNKNOWN_QUEUE = CommandRefused(Reason.BAD_REQUEST, "the partition does not know the subscription")
+_SETTLING = (_Step.KIND_ACK, _Step.KIND_ACK_DELETE, _Step.KIND_NACK)
+
+
+def change_group(machine: Partition, data: bytes) -> tuple[Reply, tuple[Effect, ...]]:
+    """Returns a StepResult for each step. A repeated step gets its first result."""
+    change = pb.GroupChange.FromString(data)
+    if (queue := machine.queues.get(change.subscription_id)) is None:
+        return _UNKNOWN_QUEUE, ()
+    group = queue.group = queue.group or StreamGroup(queue.settled)
+    queue.has_changed = True
+    context = StepContext(machine, queue, group, change.failed_attempts_max)
+    new_entries = NewEntries(context, change) if change.HasField("window") else None
+    results, effects = [], list[Effect]()
+    for step in change.steps:
+        if (result := group.recent.result_of(step)) is None:
+            result = pb.StepResult()
+            if group.staged and step.kind in _SETTLING and _is_staged(group, step):
+                result.is_postponed = True
+            elif step.kind == _Step.KIND_READ_NEW:
+                assert new_entries is not None, "a read without a window"
+                new_entries.read(step, result)
+            elif step.kind == _Step.KIND_ACK_DELETE:
+                effects += _ack_delete(context, step, result, references.needed_from(change))
+            else:
+                _APPLIERS[step.kind](context, step, result)
+            if not result.is_postponed:
+                group.recent.add(step, result, machine.log_time_ms)
+        results.append(result)
+    return GroupChanged(tuple(results)), tuple(effects)
+
+
+def _is_staged(group: StreamGroup, step: pb.GroupStep) -> bool:
+    entries = map(group.pending.get, ids_of(step.entries))
+    return any(entry is not None and entry.offset in group.staged for entry in entries)
+
+
+def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    """Only the first creator succeeds. The queue was opened at about this position, and stays
+    where it is if a reader has been faster."""
+    group, queue = context.group, context.queue
+    if group.is_created:
+        return
+    group.is_created, result.count = True, 1
+    if queue.next_id > 1:  # Other consumers have been served.
+        return
+    if group.last_id is not None:
+        group.is_shared = False
+        return
+    if queue.cursor != context.machine.live_offset(step.position):
+        queue.seek(_position(context, step))
+    _set_counters(group, step)
+
+
+def _set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) -> None:
+    """Seeks the queue. Entries stay pending, and those below the position keep their records."""
+    machine, queue, pending = context.machine, context.queue, context.group.pending
+    position = _position(context, step)
+    queue.seek(position, is_for_group=True)
+    queue.settled.move(0)
+    done = 0
+    for chunk in pending.chunks_from(machine.first_offset):
+        base = chunk.offsets[0] - chunk.offsets[0] % CHUNK_OFFSETS
+        if (count := min(CHUNK_OFFSETS, position - base)) <= 0:
+            break
+        held = bits_at([offset - base for offset in chunk.offsets], CHUNK_OFFSETS)
+        held &= machine.stored_bits(base, count)
+        pending.hold(base, held)
+        queue.settled.add_run(done, base)
+        queue.settled.add(base, run_bits(0, count) ^ held)
+        done = base + count
+    queue.settled.add_run(done, position)
+    _set_counters(context.group, step)
+
+
+def _position(context: StepContext, step: pb.GroupStep) -> int:
+    return context.machine.live_offset(min(step.position, context.machine.stable_offset))
+
+
+def _set_counters(group: StreamGroup, step: pb.GroupStep) -> None:
+    group.last_id, group.is_shared = id_of(step.id), False
+    group.entries_read = step.entries_read if step.HasField("entries_read") else None
+
+
+def _create_consumer(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    if context.group.consumers.get(step.consumer) is None and context.see(step, result):
+        result.count = 1
+
+
+def _delete_consumer(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    """As in Redis, the consumer's pending entries are never delivered again."""
+    group = context.group
+    if (consumer := group.consumers.get(step.consumer)) is not None:
+        result.count = group.pending.by_consumer.get(consumer.number, 0)
+        if result.count:
+            group.pending.remove_consumer(consumer.number)
+        group.consumers.remove(consumer)
+
+
+def _ack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    result.count = context.group.pending.remove_ids(step.entries.ms, step.entries.seq)
+    context.queue.count_acknowledged(result.count)
+
+
+def _ack_delete(
+    context: StepContext, step: pb.GroupStep, result: pb.StepResult, needed_from: int
+) -> tuple[Effect, ...]:
+    machine = context.machine
+    pending, queues = context.group.pending, machine.queues
+    doomed: dict[int, tuple[int, int]] = {}  # the offset and id, by place in the step
+    for place, entry_id in enumerate(ids_of(step.entries)):
+        if (entry := pending.get(entry_id)) is None:
+            result.outcomes.append(_NOT_PENDING)
+            continue
+        pending.remove_range(entry.offset, entry.offset + 1)
+        context.queue.count_acknowledged(1)
+        offset = entry.offset if context.is_stored(entry.offset) else None
+        if step.mode == _Step.MODE_ACKED and references.is_referenced(
+            queues, offset, entry_id, needed_from
+        ):
+            result.outcomes.append(_STILL_REFERENCED)
+            continue
+        if step.mode == _Step.MODE_DELETE_REFERENCES:
+            references.drop_id(queues, entry_id)
+        if offset is not None:
+            doomed[place] = offset, entry_id
+        result.outcomes.append(_DELETED)
+    outcomes, effects = delete_entries(machine, doomed.values())
+    for place, outcome in zip(doomed, outcomes, strict=True):
+        if outcome is Deletion.REFERENCED:  # Another queue is moving it as a dead letter.
+            result.outcomes[place] = _STILL_REFERENCED
+    return effects
+
+
+_APPLIERS: dict[int, Callable[[StepContext, pb.GroupStep, pb.StepResult], None]] = {
+    _Step.KIND_CREATE: _create,
+    _Step.KIND_SET_ID: _set_id,
+    _Step.KIND_CREATE_CONSUMER: _create_consumer,
+    _Step.KIND_DELETE_CONSUMER: _delete_consumer,
+    _Step.KIND_READ_HISTORY: read_history,
+    _Step.KIND_ACK: _ack,
+    _Step.KIND_NACK: claims.nack,
+    _Step.KIND_CLAIM: claims.claim,
+    _Step.KIND_AUTO_CLAIM: claims.auto_claim,
+    _Step.KIND_RELEASE: claims.release,
+}

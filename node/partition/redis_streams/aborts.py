@@ -1,0 +1,78 @@
+"""Undoes what an aborted transaction has done to a stream's ids, counter and idempotence window."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import cached_property, partial
+
+from cluster import features
+from node.partition.commands import Append
+from node.partition.redis_streams.partition import Partition
+from node.partition.transactions import Key, OpenTransaction
+
+
+class OtherTransactions:
+    """Finds the refusals and repeats that the abort of another transaction would make untrue.
+
+    A client takes both to mean that its entry is stored, and may then acknowledge its input.
+    """
+
+    def __init__(self, machine: Partition, own: Key | None) -> None:
+        self._machine, self._own = machine, own
+        table = machine.entries
+        # No abort frees the ids up to this one, unless it also undoes the command.
+        self.taken_id = max(table.decided_id, table.undecided.get(own, 0) if own else 0)
+
+    def hold(self, offset: int) -> bool:
+        if offset < self._machine.stable_offset or not undoes_aborts(self._machine):
+            return False
+        return _is_within(self._ranges, offset)
+
+    @cached_property
+    def _ranges(self) -> list[tuple[int, int, int]]:
+        writing = self._machine.transactions.writing
+        return sorted(run for key in writing if key != self._own for run in writing[key].ranges())
+
+
+def _is_within(ranges: Sequence[tuple[int, int, int]], offset: int) -> bool:
+    at = bisect_right(ranges, offset, key=lambda run: run[0])
+    return at > 0 and offset < ranges[at - 1][1]
+
+
+def note_ids(machine: Partition, append: Append, decided_id: int) -> None:
+    """Notes whether an abort can free the ids of a stored append. `decided_id` is from before."""
+    ref = append.transaction
+    if ref is None or append.commits:
+        machine.entries.note_decided()
+    elif undoes_aborts(machine):
+        machine.entries.note_undecided((ref.producer_id, ref.number), decided_id)
+
+
+def end_entries(machine: Partition, ended: OpenTransaction, *, is_committed: bool) -> None:
+    """Ends a transaction with records. An abort leaves nothing that would refuse its retry."""
+    table, first_offset = machine.entries, ended.first_offset or 0
+    table.end_transaction((ended.ref.producer_id, ended.ref.number), is_committed=is_committed)
+    if not is_committed and undoes_aborts(machine):
+        table.added_shift -= ended.records
+        if first_offset < table.added_end:
+            ranges = list(ended.ranges())
+            machine.idempotence.forget_aborted(first_offset, partial(_is_within, ranges))
+
+
+def forget_earlier_aborts(machine: Partition) -> None:
+    """Forgets the aborted messages that an older version has kept in the idempotence window."""
+    machine.idempotence.forget_aborted(0, lambda offset: machine.compacted.bits(offset, 1))
+
+
+def entries_added(machine: Partition) -> int:
+    """Returns how many entries have ever become visible, as XSETID may have corrected it."""
+    end, shift = machine.stable_offset, machine.entries.added_shift
+    if end < machine.next_offset and undoes_aborts(machine):
+        # The shift already allows for the aborted records among the hidden ones.
+        end = machine.next_offset - machine.count_records(end, machine.next_offset)
+    return end + shift
+
+
+def undoes_aborts(machine: Partition) -> bool:
+    return machine.machine_version >= features.UNDONE_ENTRIES

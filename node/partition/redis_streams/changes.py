@@ -1,0 +1,235 @@
+"""Applies the changes that Redis clients make to a stream's entries, each of them once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+from node.partition.cleanup.compacted import ABORTED_BYTES_MAX
+from node.partition.commands import (
+    Append,
+    CommandRefused,
+    Effect,
+    EntriesChanged,
+    Reason,
+    RecordsAppended,
+    Reply,
+)
+from node.partition.offset_bits import bits_at
+from node.partition.redis_groups.references import needed_from
+from node.partition.redis_streams.aborts import (
+    OtherTransactions,
+    entries_added,
+    note_ids,
+    undoes_aborts,
+)
+from node.partition.redis_streams.idempotence import DIGEST_BYTES, Remembered
+from node.partition.redis_streams.ids import (
+    ID_BYTES,
+    ID_MAX,
+    SEQUENCE_MAX,
+    Addition,
+    IdMode,
+    RefPolicy,
+    automatic_id,
+    pack_id,
+    pack_runs,
+    unpack_id,
+    unpack_ids,
+)
+from node.partition.redis_streams.partition import Partition
+from node.partition.redis_streams.removal import delete_entries
+from node.partition.redis_streams.table import LatestChange
+from node.partition.redis_streams.trims import Trimmer
+from node.partition.transactions import Key
+from node.v1 import entries_pb2 as pb
+
+Outcome = tuple[Reply, tuple[Effect, ...]]
+
+UNDECIDED = CommandRefused(
+    Reason.OPERATION_CONFLICT, "an open transaction has added an entry with this or a higher id"
+)
+_SUPERSEDED = CommandRefused(Reason.OPERATION_CONFLICT, "the writer has made a later change")
+_NO_ROOM = CommandRefused(
+    Reason.QUOTA,
+    "the partition has too many deleted entries among its records; trim it",
+    limit=("aborted_state_bytes_per_partition", ABORTED_BYTES_MAX),
+)
+
+
+@dataclass(slots=True)
+class _Numbering:
+    """Holds the decisions about a batch. They take effect only if the partition accepts it."""
+
+    ids: Sequence[int]
+    outcomes: bytes = b""
+    repeated_ids: list[int] = field(default_factory=list)
+    remembered: dict[bytes, int] = field(default_factory=dict)  # places in `ids`, by digests
+
+
+def add_entries(machine: Partition, append: Append, store: Callable[[Append], Outcome]) -> Outcome:
+    """Numbers the records of an append, and lets `store` give offsets to the accepted ones."""
+    change = pb.EntryChange.FromString(append.entries)
+    if (repeat := _answer_repeat(machine, change)) is not None:
+        return repeat, ()
+    ref = append.transaction
+    own = None if ref is None else (ref.producer_id, ref.number)
+    numbering = _number(machine, change.add, append.record_count, own)
+    table, ids, outcomes = machine.entries, numbering.ids, numbering.outcomes
+    if Addition.UNDECIDED in outcomes and not change.add.reports_undecided:
+        return UNDECIDED, ()
+    result = pb.EntryResult(id_runs=pack_runs(ids), outcomes=outcomes)
+    effects: tuple[Effect, ...] = ()
+    if ids:
+        reply, effects = store(replace(append, record_count=len(ids)) if outcomes else append)
+        if not effects:
+            return reply, ()
+        appended = effects[0]
+        assert isinstance(appended, RecordsAppended), f"{appended} of an append"
+        appended.ids = result.id_runs
+        if outcomes:
+            appended.skipped = bits_at([n for n, one in enumerate(outcomes) if one], len(outcomes))
+        old_last_id, decided_id = table.last_id, table.decided_id
+        table.last_id, table.added_end = ids[-1], machine.next_offset
+        note_ids(machine, append, decided_id)
+        for digests, place in numbering.remembered.items():
+            offset = -1 if append.transaction is None else appended.base_offset + place
+            machine.idempotence.remember(
+                digests, Remembered(ids[place], machine.log_time_ms, offset)
+            )
+        if change.add.trims:
+            effects += _trim_after(Trimmer(machine, change, old_last_id, ids), change.add, outcomes)
+    if numbering.repeated_ids:
+        machine.idempotence.repeated += len(numbering.repeated_ids)
+        result.repeated_ids = b"".join(map(pack_id, numbering.repeated_ids))
+    return _finish(machine, change, result), effects
+
+
+def change_entries(machine: Partition, data: bytes) -> Outcome:
+    """Applies any change other than an addition."""
+    change = pb.EntryChange.FromString(data)
+    if (repeat := _answer_repeat(machine, change)) is not None:
+        return repeat, ()
+    result = pb.EntryResult()
+    effects: tuple[Effect, ...] = ()
+    match change.WhichOneof("kind"):
+        case "trim":
+            length = machine.count_records()
+            trimmer = Trimmer(machine, change, machine.entries.last_id)
+            trimmer.trim(change.trim)
+            effects = trimmer.finish()
+            result.removed = length - machine.count_records()
+        case "delete":
+            if not machine.compacted.has_room_for_aborts:
+                return _NO_ROOM, ()
+            entries = zip(change.delete.offsets, unpack_ids(change.delete.ids), strict=True)
+            policy = RefPolicy(change.delete.policy)
+            outcomes, effects = delete_entries(machine, entries, policy, needed_from(change))
+            result.outcomes = bytes(outcomes)
+        case "set_id":
+            result.failure = _set_id(machine, change.set_id)
+        case "configure":
+            machine.idempotence.configure(change.configure.duration_s, change.configure.size_max)
+        case "remember":
+            result.failure = _remember(machine, change.remember)
+        case kind:
+            raise AssertionError(f"no change of entries: {kind}")
+    return _finish(machine, change, result), effects
+
+
+def _answer_repeat(machine: Partition, change: pb.EntryChange) -> Reply | None:
+    assert machine.entries.is_active, "a change of entries below machine version 13"
+    latest = machine.entries.writers.get(change.writer)
+    if latest is None or change.number > latest.number:
+        return None
+    return EntriesChanged(latest.result, True) if change.number == latest.number else _SUPERSEDED
+
+
+def _finish(machine: Partition, change: pb.EntryChange, result: pb.EntryResult) -> Reply:
+    latest = LatestChange(change.number, machine.applied_index, result.SerializeToString())
+    machine.entries.note_change(change.writer, latest)
+    return EntriesChanged(latest.result)
+
+
+def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | None) -> _Numbering:
+    last_id, now_ms = machine.entries.last_id, machine.wall_time_ms
+    first = automatic_id(last_id, now_ms)
+    if not add.modes and first + count <= ID_MAX:
+        return _Numbering(range(first, first + count))
+    ids: list[int] = []
+    numbering, outcomes, operands, at = _Numbering(ids), bytearray(), add.operands, 0
+    others = OtherTransactions(machine, own)
+    for mode in add.modes or bytes(count):
+        entry_id, highest_id, digests = automatic_id(last_id, now_ms), ID_MAX, b""
+        if mode == IdMode.IDEMPOTENT:
+            digests, at = operands[at : at + 2 * DIGEST_BYTES], at + 2 * DIGEST_BYTES
+            place = numbering.remembered.get(digests)
+            if known := _known(machine, digests) if place is None else Remembered(ids[place], 0):
+                if others.hold(known.offset):
+                    outcomes.append(Addition.UNDECIDED)
+                else:
+                    numbering.repeated_ids.append(known.entry_id)
+                    outcomes.append(Addition.REPEATED)
+                continue
+        elif mode:
+            entry_id, at = unpack_id(operands[at : at + ID_BYTES]), at + ID_BYTES
+            highest_id = entry_id | SEQUENCE_MAX if mode == IdMode.NEXT_SEQUENCE else entry_id
+            if mode == IdMode.NEXT_SEQUENCE and entry_id >> 64 == (last_id + 1) >> 64:
+                entry_id = last_id + 1
+        if last_id == ID_MAX or entry_id <= last_id:
+            if not ids and highest_id > others.taken_id:
+                outcomes.append(Addition.UNDECIDED)
+            else:
+                outcomes.append(Addition.EXHAUSTED if last_id == ID_MAX else Addition.TOO_SMALL)
+            continue
+        if digests:
+            numbering.remembered[digests] = len(ids)
+        outcomes.append(Addition.STORED)
+        ids.append(last_id := entry_id)
+    numbering.outcomes = bytes(outcomes) if len(ids) < count else b""
+    return numbering
+
+
+def _known(machine: Partition, digests: bytes) -> Remembered | None:
+    """Returns a remembered message. Older versions also remember the aborted ones."""
+    known = machine.idempotence.find(digests, machine.log_time_ms)
+    if known is None or known.offset < 0 or undoes_aborts(machine):
+        return known
+    return None if machine.compacted.bits(known.offset, 1) else known
+
+
+def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tuple[Effect, ...]:
+    for trim in add.trims:
+        if not outcomes:
+            trimmer.trim(trim, trim.end_place)
+        elif Addition.STORED in outcomes[trim.first_place : trim.end_place]:
+            trimmer.trim(trim, outcomes.count(Addition.STORED, 0, trim.end_place))
+    return trimmer.finish()
+
+
+def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:
+    table, entry_id = machine.entries, unpack_id(wanted.id)
+    has_grown = machine.next_offset != wanted.next_offset
+    if entry_id < table.max_deleted_id:
+        return pb.ENTRY_FAILURE_BELOW_MAX_DELETED
+    if entry_id < (table.last_id if has_grown else unpack_id(wanted.top_id)):
+        return pb.ENTRY_FAILURE_BELOW_TOP
+    if wanted.HasField("entries_added"):
+        if wanted.entries_added < machine.count_records():
+            return pb.ENTRY_FAILURE_ADDED_BELOW_LENGTH
+        table.added_shift += wanted.entries_added - entries_added(machine)
+    table.last_id = entry_id
+    table.note_decided()
+    table.max_deleted_id = unpack_id(wanted.max_deleted_id) or table.max_deleted_id
+    return pb.ENTRY_FAILURE_UNSPECIFIED
+
+
+def _remember(machine: Partition, wanted: pb.IdempotentEntry) -> pb.EntryFailure:
+    entry_id, offset = unpack_id(wanted.id), wanted.offset
+    if not 0 <= offset < machine.stable_offset or machine.live_offset(offset) != offset:
+        return pb.ENTRY_FAILURE_NO_ENTRY
+    if (known := _known(machine, wanted.digests)) is None:
+        machine.idempotence.remember(wanted.digests, Remembered(entry_id, machine.log_time_ms))
+    elif known.entry_id != entry_id:
+        return pb.ENTRY_FAILURE_OTHER_ENTRY
+    return pb.ENTRY_FAILURE_UNSPECIFIED

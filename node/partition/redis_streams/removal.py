@@ -1,0 +1,133 @@
+"""Deletes and trims entries.
+
+A removed prefix becomes a trim, and any other entry joins the set of compacted offsets, which all
+readers and queues already skip. A record that is about to be moved as a dead letter stays.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+
+from node.partition.cleanup.compacted import CHUNK_OFFSETS
+from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
+from node.partition.offset_bits import lowest, offsets_of, runs
+from node.partition.redis_groups import references
+from node.partition.redis_streams.ids import BLOCK_OFFSETS, Deletion, RefPolicy
+from node.partition.redis_streams.partition import Partition
+
+Range = tuple[int, int]
+
+SPARED_CHUNKS_MAX = 4  # A trim with ACKED ends after so many chunks that have pending entries.
+_STEP_OFFSETS = 1 << 16
+
+
+def delete_entries(
+    machine: Partition,
+    entries: Iterable[tuple[int, int]],
+    policy: RefPolicy = RefPolicy.KEEP,
+    needed_from: int = references.NOT_NEEDED,
+) -> tuple[list[Deletion], tuple[Effect, ...]]:
+    """Deletes entries that are given by offset and id. An id without a record has the offset -1."""
+    outcomes, queues, table = [], machine.queues, machine.entries
+    held, deleted = set(_held_offsets(machine)), dict[int, None]()
+    for offset, entry_id in entries:
+        is_stored = 0 <= offset < machine.stable_offset and machine.live_offset(offset) == offset
+        if policy is RefPolicy.DROP:
+            references.drop_id(queues, entry_id)
+        if offset in held or (
+            policy is RefPolicy.ACKED
+            and references.is_referenced(
+                queues, offset if is_stored else None, entry_id, needed_from
+            )
+        ):
+            outcomes.append(Deletion.REFERENCED)
+        elif not is_stored or offset in deleted:
+            outcomes.append(Deletion.NOT_FOUND)
+        else:
+            outcomes.append(Deletion.DELETED)
+            deleted[offset] = None
+            table.max_deleted_id = max(table.max_deleted_id, entry_id)
+    return outcomes, remove_ranges(machine, [(n, n + 1) for n in sorted(deleted)])
+
+
+def offset_keeping(machine: Partition, count: int, end: int) -> int:
+    """Returns the lowest offset from which at most `count` records lie below `end`."""
+    first = machine.first_offset
+    if not (machine.holes or machine.compacted):
+        return max(first, end - count)
+    offsets = range(first, max(first, end - count))
+    return first + bisect_left(offsets, True, key=lambda n: machine.count_records(n, end) <= count)
+
+
+def block_start(machine: Partition, offset: int, end: int) -> int:
+    """Rounds a trim point down, unless no record of its block and below `end` would be left."""
+    start = offset - offset % BLOCK_OFFSETS
+    return offset if machine.live_offset(offset) >= min(end, start + BLOCK_OFFSETS) else start
+
+
+def limited(machine: Partition, first: int, offset: int, limit: int) -> int:
+    """Lowers a trim point by whole blocks, until at most `limit` records from `first` on go."""
+    if not limit or machine.count_records(first, offset) <= limit:
+        return offset
+    starts = range(first - first % BLOCK_OFFSETS, offset, BLOCK_OFFSETS)
+    beyond = bisect_left(starts, True, key=lambda n: machine.count_records(first, n) > limit)
+    return starts[beyond - 1]
+
+
+def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Range]:
+    """Returns the oldest ranges below `end` that no queue needs, with `count_max` records."""
+    end = min([end, *(queue.cursor for queue in machine.queues)])
+    ranges: list[Range] = []
+    at, spared_chunks = machine.live_offset(0), 0
+    while at < end and count_max > 0 and spared_chunks < SPARED_CHUNKS_MAX:
+        count = min(CHUNK_OFFSETS, end - at)
+        stored = machine.stored_bits(at, count)
+        spared = stored & references.referenced_bits(machine.queues, at, count)
+        if bits := lowest(stored ^ spared, count_max):
+            ranges += ((first, last + 1) for first, last in runs(at, bits))
+        count_max, spared_chunks = count_max - bits.bit_count(), spared_chunks + bool(spared)
+        at = machine.live_offset(at + count)
+    return ranges
+
+
+def remove_ranges(machine: Partition, ranges: Sequence[Range]) -> tuple[Effect, ...]:
+    """Removes the records in sorted ranges of stable offsets. They stay in the pending lists."""
+    if not ranges:
+        return ()
+    prefix_end = machine.live_offset(0)
+    for first, end in ranges:
+        if first > prefix_end:
+            break
+        prefix_end = max(prefix_end, machine.live_offset(end))
+    effects: tuple[Effect, ...] = ()
+    if prefix_end > machine.live_offset(0):
+        _, effects = machine.trim(Trim(UNSTAMPED, prefix_end, is_purge=True))
+    if not (deleted := list(removable_runs(machine, ranges))):
+        return effects
+    # The index has the exact sizes, but the machine cannot read it.
+    record_bytes = machine.stored_bytes_ever // machine.next_offset
+    for first, end in deleted:
+        machine.compacted.add_run(first, end, record_bytes * (end - first))
+    for queue in machine.queues:
+        queue.remove_deleted(deleted)
+    return (*effects, EntriesDeleted())
+
+
+def removable_runs(machine: Partition, ranges: Sequence[Range]) -> Iterator[Range]:
+    held = _held_offsets(machine)
+    for first, end in ranges:
+        while (first := machine.live_offset(first)) < end:
+            stop = min(end, first + _STEP_OFFSETS)
+            bits = machine.stored_bits(first, stop - first)
+            for offset in held[bisect_left(held, first) : bisect_left(held, stop)]:
+                bits &= ~(1 << offset - first)
+            yield from ((start, last + 1) for start, last in runs(first, bits))
+            first = stop
+
+
+def _held_offsets(machine: Partition) -> list[int]:
+    held = machine.queues.dead_letter_offsets(machine.machine_version)
+    if letters := machine.redrives.departing:
+        return sorted((*held, *offsets_of(letters.base_offset, letters.bits)))
+    return held

@@ -1,0 +1,1 @@
+"""Serves the requests of Kafka's admin clients."""

@@ -1,0 +1,220 @@
+"""Maps Kafka's ACL bindings to ACL entries and back, and matches them against filters."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from enum import IntEnum
+from typing import NamedTuple
+
+from node.api.admin.security import (
+    ALL_TOPICS,
+    CONSUMER_GROUP_PREFIX,
+    TRANSACTIONAL_ID_PREFIX,
+    AclRule,
+    acl_entry,
+    acl_rules,
+)
+from node.api.auth.permissions import Action
+from node.api.context import DEFAULT_NAMESPACE
+from node.api.names import escape, unescape
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.protocols.kafka.names import kafka_name, topic_name
+
+ANY = 1  # In a filter, this matches every resource type, pattern type, operation or permission.
+MATCH, LITERAL, PREFIXED = 2, 3, 4
+ALLOW = 3
+WILDCARD = "*"
+
+_CLUSTER_NAME = "kafka-cluster"
+_ESCAPED_UNDERSCORE, _ESCAPED_SUFFIX = ".5F", ".esc"
+
+
+class Resource(IntEnum):
+    TOPIC = 2
+    GROUP = 3
+    CLUSTER = 4
+    TRANSACTIONAL_ID = 5
+
+
+class Operation(IntEnum):
+    ALL = 2
+    READ = 3
+    WRITE = 4
+    CREATE = 5
+    DELETE = 6
+    ALTER = 7
+    DESCRIBE = 8
+    CLUSTER_ACTION = 9
+    DESCRIBE_CONFIGS = 10
+    ALTER_CONFIGS = 11
+    IDEMPOTENT_WRITE = 12
+
+
+_COMMON = {Operation.ALL: Action.ADMIN, Operation.DESCRIBE: Action.DESCRIBE}
+_ACTIONS: dict[int, dict[Operation, Action]] = {
+    Resource.TOPIC: {
+        **_COMMON,
+        Operation.READ: Action.READ,
+        Operation.WRITE: Action.PRODUCE,
+        Operation.CREATE: Action.CREATE,
+        Operation.DELETE: Action.DELETE,
+        Operation.ALTER: Action.ALTER,
+        Operation.ALTER_CONFIGS: Action.ALTER_CONFIGS,
+        Operation.DESCRIBE_CONFIGS: Action.DESCRIBE_CONFIGS,
+    },
+    Resource.GROUP: {**_COMMON, Operation.READ: Action.CONSUME, Operation.DELETE: Action.DELETE},
+    Resource.TRANSACTIONAL_ID: {**_COMMON, Operation.WRITE: Action.PRODUCE},
+    Resource.CLUSTER: {
+        **_COMMON,
+        Operation.CREATE: Action.CREATE,
+        Operation.DESCRIBE_CONFIGS: Action.DESCRIBE_CONFIGS,
+        Operation.IDEMPOTENT_WRITE: Action.IDEMPOTENT_WRITE,
+    },
+}
+_PREFIXES: dict[int, str] = {
+    Resource.GROUP: CONSUMER_GROUP_PREFIX,
+    Resource.TRANSACTIONAL_ID: TRANSACTIONAL_ID_PREFIX,
+}
+_OPERATIONS = {
+    Action.CONSUME: Operation.READ,
+    **{action: operation for known in _ACTIONS.values() for operation, action in known.items()},
+}
+
+
+class Binding(NamedTuple):
+    """Has the names of the fields in DeleteAcls responses."""
+
+    resource_type: int
+    resource_name: str
+    pattern_type: int
+    principal: str
+    host: str
+    operation: int
+    permission_type: int
+
+
+class BindingFilter(NamedTuple):
+    """Selects bindings. A text of None matches everything."""
+
+    resource_type: int
+    resource_name: str | None
+    pattern_type: int
+    principal: str | None
+    host: str | None
+    operation: int
+    permission_type: int
+
+    def check(self) -> None:
+        """Raises KafkaRefused, so that a mistake does not look like the absence of bindings."""
+        numbers = self.resource_type, self.pattern_type, self.operation, self.permission_type
+        if min(numbers) < ANY or self.pattern_type > PREFIXED or self.permission_type > ALLOW:
+            raise _invalid("the filter has an unknown element")
+
+    def matches(self, binding: Binding) -> bool:
+        return (
+            self.principal in (None, binding.principal)
+            and self.resource_type in (ANY, binding.resource_type)
+            and self.host in (None, binding.host)
+            and self.operation in (ANY, binding.operation)
+            and self.permission_type in (ANY, binding.permission_type)
+            and self.pattern_type in (ANY, MATCH, binding.pattern_type)
+            and self._matches_name(binding)
+        )
+
+    def _matches_name(self, binding: Binding) -> bool:
+        if self.resource_name is None or self.pattern_type != MATCH:
+            return self.resource_name in (None, binding.resource_name)
+        if binding.pattern_type == PREFIXED:
+            return self.resource_name.startswith(binding.resource_name)
+        return binding.resource_name in (self.resource_name, WILDCARD)
+
+
+def rule_of(binding: Binding) -> AclRule:
+    """Returns the rule that reads back as this binding. Raises KafkaRefused if there is none."""
+    if binding.permission_type != ALLOW:
+        raise _invalid("only ALLOW is supported; quorumq denies whatever no ACL allows")
+    if binding.host != WILDCARD:
+        raise _invalid("an ACL cannot be limited to a host; the host must be *")
+    if binding.pattern_type not in (LITERAL, PREFIXED) or not binding.resource_name:
+        raise _invalid("an ACL needs a resource name, and the pattern type LITERAL or PREFIXED")
+    if (actions := _ACTIONS.get(binding.resource_type)) is None:
+        raise _invalid("only topics, groups, transactional ids and the cluster have ACLs")
+    if binding.operation not in actions:
+        kind, names = (
+            Resource(binding.resource_type).name.lower().replace("_", " "),
+            [one.name for one in actions],
+        )
+        raise _invalid(f"the operations that a {kind} ACL can allow are {', '.join(names)}")
+    try:
+        action = actions[Operation(binding.operation)]
+        principal, topic = _principal(binding.principal), _pattern(binding)
+        rule = AclRule(principal=principal, action=action, topic=topic, subscription="")
+        acl_rules([acl_entry(rule)])
+    except RequestRefused as refused:
+        raise _invalid(refused.error.message) from refused
+    if binding_of(rule) != binding:
+        raise _invalid(f"{binding.resource_name[:250]!r} cannot be stored as this kind of resource")
+    return rule
+
+
+def binding_of(rule: AclRule) -> Binding | None:
+    """Returns None for a rule on a subscription, or on a name that Kafka clients cannot use."""
+    if rule.subscription:
+        return None
+    name: str | None
+    kind, is_prefix = Resource.TOPIC, rule.topic.endswith(WILDCARD)
+    if not rule.topic and rule.action in _ACTIONS[Resource.CLUSTER].values():
+        kind, name = Resource.CLUSTER, _CLUSTER_NAME
+    elif rule.topic in ("", ALL_TOPICS):
+        name, is_prefix = WILDCARD, False
+    elif rule.is_on_groups or rule.is_on_transactional_ids:
+        kind = Resource.GROUP if rule.is_on_groups else Resource.TRANSACTIONAL_ID
+        name = rule.topic.removeprefix(_PREFIXES[kind])
+        is_prefix = is_prefix and name != WILDCARD
+        name = name[:-1] if is_prefix else name
+    else:
+        name = _kafka_prefix(rule.topic[:-1]) if is_prefix else kafka_name(rule.topic)
+    if name is None:
+        return None
+    is_group = rule.principal.startswith("group:")
+    principal = "Group" + rule.principal[5:] if is_group else f"User:{rule.principal}"
+    pattern_type, operation = PREFIXED if is_prefix else LITERAL, _OPERATIONS[rule.action]
+    return Binding(kind, name, pattern_type, principal, WILDCARD, operation, ALLOW)
+
+
+def _principal(principal: str) -> str:
+    kind, _, name = principal.partition(":")
+    if kind == "Group":
+        return f"group:{name}"
+    if kind != "User" or name == WILDCARD or name.startswith("group:"):
+        raise _invalid(
+            "a principal is User:NAME, User:oidc:SUBJECT or Group:NAME, without wildcards"
+        )
+    return name
+
+
+def _pattern(binding: Binding) -> str:
+    name, is_prefix = binding.resource_name, binding.pattern_type == PREFIXED
+    if binding.resource_type == Resource.CLUSTER:
+        return ""
+    if binding.resource_type in _PREFIXES:
+        return _PREFIXES[binding.resource_type] + name + WILDCARD * is_prefix
+    if not is_prefix:
+        return ALL_TOPICS if name == WILDCARD else topic_name(name)
+    namespace, _, prefix = name.rpartition("/")
+    if prefix.startswith("_"):
+        prefix = escape(prefix).removesuffix(_ESCAPED_SUFFIX)
+    return f"{namespace or DEFAULT_NAMESPACE}/{prefix}{WILDCARD}"
+
+
+def _kafka_prefix(full_prefix: str) -> str:
+    namespace, _, prefix = full_prefix.partition("/")
+    if prefix.startswith(_ESCAPED_UNDERSCORE):
+        with suppress(RequestRefused):
+            prefix = unescape(prefix + _ESCAPED_SUFFIX) or prefix
+    return prefix if prefix and namespace == DEFAULT_NAMESPACE else f"{namespace}/{prefix}"
+
+
+def _invalid(message: str) -> KafkaRefused:
+    return KafkaRefused(KafkaCode.INVALID_REQUEST, message)

@@ -1,0 +1,208 @@
+"""Serves DescribeConfigs, AlterConfigs and IncrementalAlterConfigs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from kafka.protocol import admin as wire
+
+from node.api.topics.topology import REPLICATION_FACTOR, Topic
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.admin.broker_configs import broker_configs, check_broker_change
+from node.protocols.kafka.admin.config_types import (
+    ConfigSource,
+    ConfigType,
+    ShownConfig,
+    invalid_config,
+    list_items,
+    topic_config,
+)
+from node.protocols.kafka.admin.topic_configs import TopicConfigs
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.topic_lookup import cluster_failure, find_topic, find_topics, outcomes
+from node.v1 import definitions_pb2 as own
+
+_TOPIC, _BROKER = 2, 4
+_SET, _DELETE, _APPEND, _SUBTRACT = range(4)
+
+_Described = wire.DescribeConfigsResponse.DescribeConfigsResult
+_Entry = _Described.DescribeConfigsResourceResult
+# This turns the configs of a request into changes, given the present ones. A broker has none.
+_Changes = Callable[[list[Any], TopicConfigs | None], dict[str, str | None]]
+
+
+class ConfigRequests(KafkaModule):
+    """Shows the configs of topics and brokers, and changes those of topics."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._definitions = parts.api.admin.definitions
+        self._topology = parts.api.admin.topology
+        self._config = parts.config
+        self._broker_name = str(parts.config.node_id)
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        replace = partial(self._alter_configs, wire.AlterConfigsResponse, _replacements)
+        amend = partial(self._alter_configs, wire.IncrementalAlterConfigsResponse, _amendments)
+        yield KafkaRoute(wire.DescribeConfigsRequest, 0, 4, self._describe_configs)
+        yield KafkaRoute(wire.AlterConfigsRequest, 0, 2, replace)
+        yield KafkaRoute(wire.IncrementalAlterConfigsRequest, 0, 1, amend)
+
+    async def _describe_configs(self, call: KafkaCall, request: Any) -> Any:
+        # Repeats are dropped, so that the number of topics bounds the size of the response.
+        resources = list({_key(resource): resource for resource in request.resources}.values())
+        names = (one.resource_name for one in resources if one.resource_type == _TOPIC)
+        topics = await find_topics(self._topology, call, names)
+        describe = partial(self._describe, topics, request.include_synonyms)
+        return wire.DescribeConfigsResponse(
+            results=[
+                _Described(**_identity(resource), **fields)
+                async for resource, fields in outcomes(call, resources, describe, key=_key)
+            ]
+        )
+
+    async def _describe(
+        self, topics: Mapping[str, Topic | RequestRefused], with_synonyms: bool, asked: Any
+    ) -> dict[str, Any]:
+        if asked.resource_type == _TOPIC:
+            if isinstance(topic := topics[asked.resource_name], RequestRefused):
+                raise topic
+            shown = TopicConfigs.of(topic).shown(topic.replication_factor)
+        else:
+            self._check_broker(asked)
+            factor = max(1, min(REPLICATION_FACTOR, len(self._topology.active_nodes())))
+            # The empty name stands for cluster-wide overrides, of which there are none.
+            shown = broker_configs(self._config, factor) if asked.resource_name else []
+        keys = set(asked.configuration_keys or ())
+        return {
+            "configs": [
+                _entry(config, read_only=asked.resource_type == _BROKER, synonyms=with_synonyms)
+                for config in shown
+                if not keys or config.name in keys
+            ]
+        }
+
+    def _check_broker(self, asked: Any) -> None:
+        if asked.resource_type != _BROKER or asked.resource_name not in ("", self._broker_name):
+            text = f"only topics and broker {self._broker_name} have configs here"
+            raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
+
+    async def _alter_configs(
+        self, response: Any, changes: _Changes, call: KafkaCall, request: Any
+    ) -> Any:
+        alter = partial(self._alter, call, changes, request.validate_only)
+        results = outcomes(call, request.resources, alter, key=_key)
+        return response(
+            responses=[
+                response.AlterConfigsResourceResponse(**_identity(resource), **fields)
+                async for resource, fields in results
+            ]
+        )
+
+    async def _alter(
+        self, call: KafkaCall, changes: _Changes, validate_only: bool, asked: Any
+    ) -> dict[str, Any] | None:
+        if len({config.name: None for config in asked.configs}) < len(asked.configs):
+            raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names a config twice")
+        if asked.resource_type != _TOPIC:
+            return await self._alter_broker(call, changes, asked)
+        while True:
+            # Compared with outdated settings, a change could look as if it had been made already.
+            await self._topology.await_current(call.context)
+            topic = await find_topic(self._topology, call, asked.resource_name)
+            old = TopicConfigs.of(topic)
+            new = old.changed(changes(asked.configs, old), topic.replication_factor)
+            request = _configure_request(topic, old, new)
+            request.validate_only = validate_only
+            try:
+                await self._definitions.configure_topic(request, call.context)
+                return None
+            except RequestRefused as refused:
+                is_overtaken = refused.reason == "OPERATION_CONFLICT" and refused.error.retriable
+                if not is_overtaken or not call.context.time_remaining():
+                    raise
+
+    async def _alter_broker(
+        self, call: KafkaCall, changes: _Changes, asked: Any
+    ) -> dict[str, Any] | None:
+        self._check_broker(asked)
+        try:
+            await self._definitions.require_cluster_admin("AlterBrokerConfigs", call.context)
+        except RequestRefused as refused:
+            return cluster_failure(call, refused)
+        for name, value in changes(asked.configs, None).items():
+            check_broker_change(name, value)
+        return None
+
+
+def _configure_request(
+    topic: Topic, old: TopicConfigs, new: TopicConfigs
+) -> own.ConfigureTopicRequest:
+    request = own.ConfigureTopicRequest(
+        name=topic.name,
+        topic_id=topic.topic_id,
+        settings_version=topic.settings_version,
+        kafka_configs=new.stored(),
+    )
+    before, after = ({f.name: v for f, v in one.settings.ListFields()} for one in (old, new))
+    for field in {**before, **after}:
+        if before.get(field) != after.get(field):
+            request.update_mask.paths.append(field)
+            if field in after:
+                setattr(request.config, field, after[field])
+    return request
+
+
+def _key(resource: Any) -> tuple[int, str]:
+    return resource.resource_type, resource.resource_name
+
+
+def _identity(resource: Any) -> dict[str, Any]:
+    return {"resource_type": resource.resource_type, "resource_name": resource.resource_name}
+
+
+def _entry(config: ShownConfig, *, read_only: bool, synonyms: bool) -> Any:
+    name, value, kind, source = config
+    return _Entry(
+        name=name,
+        value=value,
+        read_only=read_only,
+        config_source=source,
+        is_default=source is ConfigSource.DEFAULT,
+        synonyms=[_Entry.DescribeConfigsSynonym(name=name, value=value, source=source)] * synonyms,
+        config_type=kind,
+        documentation=None,
+    )
+
+
+def _replacements(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:
+    """AlterConfigs resets the configs that it does not give.
+
+    Settings that were never made stay unset, or a native topic would get seven days of retention.
+    """
+    reset = old.overrides() if old else ()
+    return {**dict.fromkeys(reset), **{one.name: one.value for one in configs}}
+
+
+def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:
+    changes: dict[str, str | None] = {}
+    for config in configs:
+        name, operation, value = config.name, config.config_operation, config.value
+        if operation == _DELETE:
+            value = None
+        elif value is None or operation not in (_SET, _APPEND, _SUBTRACT):
+            text = f"{name[:200]} needs a value and a valid operation"
+            raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
+        elif operation != _SET and old is not None:
+            if topic_config(name).type is not ConfigType.LIST:
+                raise invalid_config(f"{name} is not a list")
+            items, present = dict.fromkeys(list_items(value)), list_items(old.values()[name])
+            if operation == _APPEND:
+                value = ",".join(dict.fromkeys([*present, *items]))
+            else:
+                value = ",".join(item for item in present if item not in items)
+        changes[name] = value
+    return changes

@@ -1,0 +1,93 @@
+"""Serves DescribeLogDirs and AlterReplicaLogDirs. A node has one log directory, its `data_dir`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from kafka.protocol import admin as wire
+
+from node.api.topics.topology import Topic
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.names import kafka_name
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.topic_lookup import cluster_failure, find_topics
+
+_Directory = wire.DescribeLogDirsResponse.DescribeLogDirsResult
+_StoredTopic = _Directory.DescribeLogDirsTopic
+_MovedTopic = wire.AlterReplicaLogDirsResponse.AlterReplicaLogDirTopicResult
+
+
+class LogDirRequests(KafkaModule):
+    """Reports the replicas of this node."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._topology = parts.api.admin.topology
+        self._definitions = parts.api.admin.definitions
+        self._node_id = parts.config.node_id
+        self._path = str(parts.config.data_dir.absolute()).encode(errors="replace").decode()
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        yield KafkaRoute(wire.DescribeLogDirsRequest, 1, 5, self._describe_log_dirs)
+        yield KafkaRoute(wire.AlterReplicaLogDirsRequest, 1, 2, self._alter_log_dirs)
+
+    async def _describe_log_dirs(self, call: KafkaCall, request: Any) -> Any:
+        try:
+            storage = await self._definitions.local_storage(call.context)
+        except RequestRefused as refused:
+            code = cluster_failure(call, refused)["error_code"]
+            return wire.DescribeLogDirsResponse(error_code=code, results=[])
+        asked = {(one.topic, index) for one in request.topics or () for index in one.partitions}
+        rows = []
+        for full_name, sizes in storage.partition_bytes.items():
+            name = kafka_name(full_name)
+            partitions = [
+                _StoredTopic.DescribeLogDirsPartition(
+                    partition_index=index, partition_size=size, offset_lag=0, is_future_key=False
+                )
+                for index, size in sizes.items()
+                if request.topics is None or (name, index) in asked
+            ]
+            if name is not None and partitions:
+                rows.append(_StoredTopic(name=name, partitions=partitions))
+            await call.pace(len(sizes))
+        directory = _Directory(
+            log_dir=self._path,
+            topics=rows,
+            total_bytes=storage.total_bytes,
+            usable_bytes=storage.free_bytes,
+            is_cordoned=not self._topology.takes_replicas(self._node_id),
+        )
+        return wire.DescribeLogDirsResponse(results=[directory])
+
+    async def _alter_log_dirs(self, call: KafkaCall, request: Any) -> Any:
+        """Confirms the only possible move, which the rollback plans of Kafka's tools contain."""
+        asked = [(one.path, topic) for one in request.dirs for topic in one.topics]
+        topics, failure = {}, KafkaCode.NONE
+        try:
+            await self._definitions.require_cluster_admin("AlterReplicaLogDirs", call.context)
+            topics = await find_topics(self._topology, call, {t.name: None for _, t in asked})
+        except RequestRefused as refused:
+            failure = cluster_failure(call, refused)["error_code"]
+        here = {name: self._partitions_here(topic) for name, topic in topics.items()}
+        rows = []
+        for path, topic in asked:
+            row = _MovedTopic.AlterReplicaLogDirPartitionResult
+            partitions = []
+            for index in topic.partitions:
+                code = failure
+                if not code and path != self._path:
+                    code = KafkaCode.LOG_DIR_NOT_FOUND
+                elif not code and index not in here[topic.name]:
+                    code = KafkaCode.REPLICA_NOT_AVAILABLE
+                partitions.append(row(partition_index=index, error_code=call.fail(code)))
+                await call.pace()
+            rows.append(_MovedTopic(topic_name=topic.name, partitions=partitions))
+            await call.pace()
+        return wire.AlterReplicaLogDirsResponse(results=rows)
+
+    def _partitions_here(self, topic: Topic | RequestRefused) -> set[int]:
+        places = self._topology.places(topic) if isinstance(topic, Topic) else []
+        return {index for index, place in enumerate(places) if self._node_id in place.replicas}

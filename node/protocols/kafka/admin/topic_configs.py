@@ -1,0 +1,183 @@
+"""Translates between Kafka's topic configs and the settings of a topic.
+
+A topic stores the configs as they were given, beside the settings that they translate to. Only the
+settings have an effect. A stored config is reported for as long as it still translates to the
+present settings; after a native change, the setting itself is reported.
+
+A compacted topic also has the policy `delete` if it has a retention setting, even an unlimited one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from node.api.topics.definitions import kafka_configs_of
+from node.api.topics.topology import BYTES_LIMIT, Topic, with_defaults
+from node.protocols.kafka.admin.config_types import (
+    DEFAULTS,
+    POLICY,
+    TOPIC_CONFIGS,
+    ConfigSource,
+    ShownConfig,
+    invalid_config,
+    list_items,
+    topic_config,
+)
+from node.v1.definitions_pb2 import KafkaConfig
+from quorumq.v1 import admin_pb2 as pb
+
+IN_SYNC = "min.insync.replicas"
+_NUMBER_MAX = 2**53 - 1
+_MESSAGE_BYTES = "max.message.bytes"
+_RETENTION_MINIMUMS = {"retention.ms": 1_000, "retention.bytes": 1 << 20}
+_FIELDS = {
+    "retention.ms": "retention_ms",
+    "retention.bytes": "retention_bytes",
+    "delete.retention.ms": "tombstone_retention_ms",
+    "min.compaction.lag.ms": "compaction_lag_ms",
+    _MESSAGE_BYTES: "record_bytes_max",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TopicConfigs:
+    """Holds a topic's explicit settings, and those given configs that agree with them."""
+
+    settings: pb.TopicConfig
+    given: Mapping[str, str] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, topic: Topic) -> TopicConfigs:
+        settings = pb.TopicConfig.FromString(topic.settings)
+        stored = kafka_configs_of(topic.settings)
+        return cls(settings, {n: v for n, v in stored.items() if _agrees(settings, stored, n)})
+
+    def stored(self) -> list[KafkaConfig]:
+        return [KafkaConfig(name=name, value=value) for name, value in self.given.items()]
+
+    def values(self) -> dict[str, str]:
+        """Returns the value of every config that has one."""
+        full = with_defaults(self.settings)
+        values = {name: str(getattr(full, setting)) for name, setting in _FIELDS.items()}
+        values[POLICY] = ",".join(_policies_of(self.settings))
+        for name in _RETENTION_MINIMUMS:
+            if POLICY in self.given and "delete" not in list_items(self.given[POLICY]):
+                values[name] = DEFAULTS[name]  # It applies once the policy is added.
+            elif values[name] == "0":
+                values[name] = "-1"
+        return {**DEFAULTS, **values, **self.given}
+
+    def overrides(self) -> list[str]:
+        """Returns the names of the configs that were set, by a Kafka client or natively."""
+        values, fields = self.values(), {POLICY: "compaction", **_FIELDS}
+        made = (name for name, setting in fields.items() if self.settings.HasField(setting))
+        return list({**self.given, **{n: None for n in made if values[n] != DEFAULTS[n]}})
+
+    def shown(self, replication_factor: int) -> list[ShownConfig]:
+        """Returns every config, sorted by name."""
+        values, overrides = self.values(), self.overrides()
+        if IN_SYNC not in overrides:
+            values[IN_SYNC] = str(replication_factor // 2 + 1)
+        sources = dict.fromkeys(overrides, ConfigSource.TOPIC)
+        return [
+            ShownConfig(name, v, TOPIC_CONFIGS[name].type, sources.get(name, ConfigSource.DEFAULT))
+            for name, v in sorted(values.items())
+        ]
+
+    def changed(self, changes: Mapping[str, str | None], replication_factor: int) -> TopicConfigs:
+        """Returns a copy with the changes, where None means the default. Raises KafkaRefused."""
+        before, given = self.values(), dict(self.given)
+        for name, value in changes.items():
+            definition = topic_config(name)
+            if value is None:
+                given.pop(name, None)
+            else:
+                given[name] = definition.checked(name, value)
+        if changes.get(IN_SYNC) is not None:
+            _check_in_sync(int(given[IN_SYNC]), replication_factor)
+        settings = pb.TopicConfig()
+        settings.CopyFrom(self.settings)
+        values = {name: given.get(name, DEFAULTS[name]) for name in changes if name in DEFAULTS}
+        policies = list_items(values.get(POLICY, before[POLICY]))
+        if ("delete" in policies) != ("delete" in list_items(before[POLICY])):
+            # The retention keeps the value that was reported, whether or not it now applies.
+            for name in _RETENTION_MINIMUMS:
+                if values.setdefault(name, before[name]) != DEFAULTS[name]:
+                    given[name] = values[name]
+        for name in _FIELDS:
+            if name in values:
+                _set(settings, name, values[name])
+        _set_policies(settings, policies)
+        return TopicConfigs(settings, given)
+
+
+def new_configs(
+    given: Mapping[str, str], *, partitions: int, replication_factor: int | None = None
+) -> TopicConfigs:
+    """Returns those of a new topic, which has Kafka's defaults. Raises KafkaRefused."""
+    empty = pb.TopicConfig(partitions=partitions, replication_factor=replication_factor)
+    return TopicConfigs(empty).changed({**dict.fromkeys(_FIELDS), **given}, replication_factor or 3)
+
+
+def _setting(name: str, value: str) -> int:
+    """Returns the nearest value that the config's setting can have."""
+    number = int(value)
+    if name in _RETENTION_MINIMUMS:
+        return max(number, _RETENTION_MINIMUMS[name]) if 0 <= number <= _NUMBER_MAX else 0
+    return min(max(number, 1), BYTES_LIMIT) if name == _MESSAGE_BYTES else min(number, _NUMBER_MAX)
+
+
+def _set(settings: pb.TopicConfig, name: str, value: str) -> None:
+    setattr(settings, _FIELDS[name], _setting(name, value))
+    if name == _MESSAGE_BYTES:
+        # Kafka limits a batch as it is sent, and quorumq limits it after decompression.
+        batch_bytes_max = settings.batch_bytes_max or BYTES_LIMIT
+        settings.batch_bytes_max = max(batch_bytes_max, settings.record_bytes_max)
+    elif name not in _RETENTION_MINIMUMS and value == DEFAULTS[name]:
+        settings.ClearField(_FIELDS[name])  # Nodes of older releases refuse these fields.
+
+
+def _policies_of(settings: pb.TopicConfig) -> list[str]:
+    deletes = not settings.compaction or _has_retention(settings)
+    return ["delete"] * deletes + ["compact"] * settings.compaction
+
+
+def _has_retention(settings: pb.TopicConfig) -> bool:
+    return settings.HasField("retention_ms") or bool(settings.retention_bytes)
+
+
+def _set_policies(settings: pb.TopicConfig, policies: list[str]) -> None:
+    if "compact" not in policies:
+        settings.ClearField("compaction")
+    else:
+        settings.compaction = True
+    if "delete" not in policies:
+        settings.ClearField("retention_ms")
+        settings.ClearField("retention_bytes")
+    elif settings.compaction and not _has_retention(settings):
+        settings.retention_ms = 0
+
+
+def _agrees(settings: pb.TopicConfig, stored: Mapping[str, str], name: str) -> bool:
+    """Returns whether a stored config still describes the settings."""
+    value = stored[name]
+    if name not in TOPIC_CONFIGS or not TOPIC_CONFIGS[name].accepts(value):
+        return False  # A later release may have stored it.
+    if name == POLICY:
+        if not value:
+            return not settings.compaction and not _has_retention(settings)
+        return sorted(set(list_items(value))) == sorted(_policies_of(settings))
+    if name not in _FIELDS:
+        return True
+    may_lack_delete = settings.compaction or stored.get(POLICY) == ""
+    if name in _RETENTION_MINIMUMS and may_lack_delete and not _has_retention(settings):
+        return True  # It has no effect without the policy `delete`.
+    return bool(getattr(with_defaults(settings), _FIELDS[name]) == _setting(name, value))
+
+
+def _check_in_sync(count: int, replication_factor: int) -> None:
+    """Refuses a guarantee that would not hold."""
+    if count > (majority := max(2, replication_factor // 2 + 1)):
+        text = f"{IN_SYNC} cannot exceed {majority}: a majority acknowledges each write"
+        raise invalid_config(text)

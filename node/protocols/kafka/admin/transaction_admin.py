@@ -1,0 +1,236 @@
+"""Serves the requests with which tools inspect and abort transactions."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Iterable
+from typing import Any
+
+from kafka.protocol.admin import transactions as wire
+from kafka.protocol.producer.transaction import WriteTxnMarkersRequest, WriteTxnMarkersResponse
+
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode, code_of
+from node.protocols.kafka.log_offsets import checked_name
+from node.protocols.kafka.names import kafka_name
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.transaction_errors import transaction_code
+from quorumq.v1 import transactions_pb2 as pb
+from quorumq.v1.admin_pb2 import ListProducersRequest, ProducerInfo
+
+_STATES = {
+    pb.TRANSACTION_STATE_EMPTY: "Empty",
+    pb.TRANSACTION_STATE_OPEN: "Ongoing",
+    pb.TRANSACTION_STATE_COMMITTING: "PrepareCommit",
+    pb.TRANSACTION_STATE_ABORTING: "PrepareAbort",
+    pb.TRANSACTION_STATE_COMMITTED: "CompleteCommit",
+    pb.TRANSACTION_STATE_ABORTED: "CompleteAbort",
+}
+_KNOWN_STATES = {*_STATES.values(), "PrepareEpochFence", "Dead"}
+_IDLE_STATES = {"Empty", "CompleteCommit", "CompleteAbort"}
+_ABORT_CODES = {
+    "PERMISSION_DENIED": KafkaCode.CLUSTER_AUTHORIZATION_FAILED,
+    "TRANSACTION_NOT_FOUND": KafkaCode.TRANSACTIONAL_ID_NOT_FOUND,
+    "OPERATION_CONFLICT": KafkaCode.INVALID_TXN_STATE,
+}
+_PAGE_SIZE = 1_000
+_IDLE_PRODUCERS_MAX = 1_000  # of a partition, besides those with an open transaction
+_TIMEOUT_MS = 10_000
+_SEQUENCE_WRAP = 1 << 31
+
+_Described = wire.DescribeTransactionsResponse.TransactionState
+_ProducersTopic = wire.DescribeProducersResponse.TopicResponse
+_MarkerResult = WriteTxnMarkersResponse.WritableTxnMarkerResult
+_MarkerTopic = _MarkerResult.WritableTxnMarkerTopicResult
+
+
+class KafkaTransactionAdmin(KafkaModule):
+    """Shows the transactional ids of the default namespace, whichever protocol uses them."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._transactions = parts.api.transactions
+        self._admin = parts.api.admin
+        self._wall_ms = parts.api.wall_ms
+        self._brokers = parts.brokers
+        self._node_id = parts.config.node_id
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        return (
+            KafkaRoute(wire.ListTransactionsRequest, 0, 1, self._list, cancels_on_close=True),
+            KafkaRoute(
+                wire.DescribeTransactionsRequest, 0, 0, self._describe, cancels_on_close=True
+            ),
+            KafkaRoute(wire.DescribeProducersRequest, 0, 0, self._producers, cancels_on_close=True),
+            KafkaRoute(WriteTxnMarkersRequest, 1, 2, self._write_markers),
+        )
+
+    async def _list(self, call: KafkaCall, request: Any) -> Any:
+        response = wire.ListTransactionsResponse
+        states, ids = set(request.state_filters), set(request.producer_id_filters)
+        asked = pb.ListTransactionsRequest(
+            include_idle=not states or not states.isdisjoint(_IDLE_STATES),
+            older_than_ms=max(request.duration_filter, 0),
+            page_size=_PAGE_SIZE,
+        )
+        code, found = KafkaCode.NONE, []
+        try:
+            found = await self._coordinated_here(call, asked)
+        except RequestRefused as refused:
+            if refused.reason != "FEATURE_NOT_ENABLED":
+                # This is the only code that makes the Java client repeat the request.
+                retry = KafkaCode.COORDINATOR_LOAD_IN_PROGRESS
+                code = call.fail(retry if refused.error.retriable else refused)
+        listed = await call.rows(
+            response.TransactionState(
+                transactional_id=one.transactional_id,
+                producer_id=one.producer_id,
+                transaction_state=_STATES[one.state],
+            )
+            for one in found
+            if (not states or _STATES[one.state] in states) and (not ids or one.producer_id in ids)
+        )
+        unknown = sorted(states - _KNOWN_STATES)
+        return response(error_code=code, unknown_state_filters=unknown, transaction_states=listed)
+
+    async def _coordinated_here(
+        self, call: KafkaCall, request: pb.ListTransactionsRequest
+    ) -> list[pb.TransactionInfo]:
+        """Clients ask every broker. The first also answers for the nodes without a Kafka port."""
+        found, brokers = [], self._brokers.live()
+        while True:
+            page = await self._transactions.list_transactions(request, call.context)
+            if page.unavailable_coordinators:
+                raise RequestRefused("NO_LEADER", "a transaction coordinator did not answer")
+            for one in page.transactions:
+                node_id = one.coordinator_node_id
+                is_here = self._node_id == (node_id if node_id in brokers else min(brokers))
+                if is_here and one.transactional_id and one.namespace == call.context.namespace:
+                    found.append(one)
+            if not page.next_page_token:
+                return found
+            request.page_token = page.next_page_token
+
+    async def _describe(self, call: KafkaCall, request: Any) -> Any:
+        call.limit_time(_TIMEOUT_MS)
+        names = dict.fromkeys(request.transactional_ids)
+        described = [await self._describe_one(call, name) for name in names]
+        return wire.DescribeTransactionsResponse(transaction_states=described)
+
+    async def _describe_one(self, call: KafkaCall, name: str) -> Any:
+        await asyncio.sleep(0)
+        asked = pb.DescribeTransactionRequest(transactional_id=name)
+        try:
+            one = (await self._transactions.describe_transaction(asked, call.context)).transaction
+        except RequestRefused as refused:
+            code = call.fail(transaction_code(refused, knows_fenced=True))
+            return _Described(error_code=code, transactional_id=name, topics=[])
+        topics: dict[str, list[int]] = {}
+        for participant in one.participants:
+            if participant.topic and (topic := kafka_name(participant.topic)) is not None:
+                topics.setdefault(topic, []).append(participant.partition)
+        return _Described(
+            error_code=0,
+            transactional_id=name,
+            transaction_state=_STATES[one.state],
+            transaction_timeout_ms=one.timeout_ms,
+            transaction_start_time_ms=one.started_at_ms or -1,
+            producer_id=one.producer_id,
+            producer_epoch=one.epoch,
+            topics=[_Described.TopicData(topic=t, partitions=p) for t, p in topics.items()],
+        )
+
+    async def _producers(self, call: KafkaCall, request: Any) -> Any:
+        call.limit_time(_TIMEOUT_MS)
+        asked: dict[str, dict[int, None]] = {}
+        for topic in request.topics:
+            asked.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
+            await call.pace()
+        topics = []
+        for name, numbers in asked.items():
+            partitions = [await self._producers_entry(call, name, number) for number in numbers]
+            topics.append(_ProducersTopic(name=name, partitions=partitions))
+            await call.pace()
+        return wire.DescribeProducersResponse(topics=topics)
+
+    async def _producers_entry(self, call: KafkaCall, name: str, partition: int) -> Any:
+        entry = _ProducersTopic.PartitionResponse
+        await call.pace()
+        code, message, states = KafkaCode.NONE, None, []
+        try:
+            producers = await self._producers_of(call, name, partition)
+            states = [_producer_state(one, self._wall_ms()) for one in producers]
+        except RequestRefused as refused:
+            code, message = call.fail(refused), refused.error.message
+        return entry(
+            partition_index=partition,
+            error_code=code,
+            error_message=message,
+            active_producers=states,
+        )
+
+    async def _producers_of(self, call: KafkaCall, name: str, partition: int) -> list[ProducerInfo]:
+        topic = checked_name(name, partition)
+        asked = ListProducersRequest(topic=topic, partition=partition, page_size=_PAGE_SIZE)
+        busy, idle = list[ProducerInfo](), list[ProducerInfo]()
+        while True:
+            await asyncio.sleep(0)
+            page = await self._admin.list_producers(asked, call.context)
+            for one in page.producers:
+                (busy if one.transaction_id else idle).append(one)
+            idle = heapq.nsmallest(_IDLE_PRODUCERS_MAX, idle, key=lambda one: one.idle_ms)
+            if not page.next_page_token:
+                return busy + idle
+            asked.page_token = page.next_page_token
+
+    async def _write_markers(self, call: KafkaCall, request: Any) -> Any:
+        call.limit_time(_TIMEOUT_MS)
+        results = []
+        for marker in request.markers:
+            topics = []
+            for topic in marker.topics:
+                partitions = [
+                    _MarkerTopic.WritableTxnMarkerPartitionResult(
+                        partition_index=n, error_code=await self._abort(call, marker, topic.name, n)
+                    )
+                    for n in topic.partition_indexes
+                ]
+                topics.append(_MarkerTopic(name=topic.name, partitions=partitions))
+                await call.pace()
+            results.append(_MarkerResult(producer_id=marker.producer_id, topics=topics))
+            await call.pace()
+        return WriteTxnMarkersResponse(markers=results)
+
+    async def _abort(self, call: KafkaCall, marker: Any, name: str, partition: int) -> KafkaCode:
+        """Aborts the whole transaction, because a marker in one partition would tear it."""
+        await call.pace()
+        if marker.transaction_result:
+            return call.fail(KafkaCode.INVALID_REQUEST)
+        try:
+            for one in await self._producers_of(call, name, partition):
+                if one.producer_id == marker.producer_id and one.transaction_id:
+                    if marker.producer_epoch < _kafka_epoch(one):
+                        return call.fail(KafkaCode.INVALID_PRODUCER_EPOCH)
+                    asked = pb.AbortTransactionRequest(transaction_id=one.transaction_id)
+                    await self._transactions.abort_transaction(asked, call.context)
+        except RequestRefused as refused:
+            return call.fail(_ABORT_CODES.get(refused.reason) or code_of(refused))
+        return KafkaCode.NONE
+
+
+def _kafka_epoch(one: ProducerInfo) -> int:
+    """Partitions count epochs from 1. Those of native producers can exceed Kafka's range."""
+    return min(max(one.epoch - 1, 0), 2**15 - 1)
+
+
+def _producer_state(one: ProducerInfo, now_ms: int) -> Any:
+    has_records = one.HasField("transaction_first_offset")
+    return _ProducersTopic.PartitionResponse.ProducerState(
+        producer_id=one.producer_id,
+        producer_epoch=_kafka_epoch(one),
+        last_sequence=one.last_sequence % _SEQUENCE_WRAP if one.HasField("last_sequence") else -1,
+        last_timestamp=now_ms - one.idle_ms,
+        coordinator_epoch=-1,
+        current_txn_start_offset=one.transaction_first_offset if has_records else -1,
+    )

@@ -1,0 +1,1 @@
+"""Converts between Kafka's record batches and the broker's."""

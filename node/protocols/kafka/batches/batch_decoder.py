@@ -1,0 +1,345 @@
+"""Turns a produced Kafka batch into exactly one batch in the stored format.
+
+Records are parsed by aiokafka's compiled reader, which trusts its input. It therefore sees only
+uncompressed runs of bounded size, under a header that is built here, and followed by a guard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import chain, islice
+from typing import Any
+
+import zstandard
+from aiokafka.errors import CorruptRecordException
+from aiokafka.record.default_records import DefaultRecordBatch
+
+from node.api.records import (
+    CODEC_ZSTD,
+    HEADERS_MAX,
+    HEADERS_PER_BATCH_MAX,
+    NUMBER_MAX,
+    RECORDS_MAX,
+    BatchLimits,
+    is_ordinary_name,
+)
+from node.protocols.kafka.batches import batch_format
+from node.protocols.kafka.batches.batch_format import (
+    HEADER_BYTES,
+    NO_TIMESTAMP,
+    KafkaBatchHeader,
+    invalid,
+)
+from node.protocols.kafka.batches.decompression import decompress
+from node.protocols.kafka.batches.record_details import (
+    KAFKA_HEADERS_MAX,
+    KafkaHeader,
+    detailed_record,
+    with_batch_codec,
+)
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList
+
+RUN_BYTES = 256 << 10
+# A step ends after this many records or headers, each of which takes as long as this many bytes.
+_STEP_ITEMS, _ITEM_BYTES = 4_000, 32
+# The reader checks every length, but can read two varints (20 bytes) past the end of its buffer.
+# These bytes follow the buffer, and make such a varint invalid.
+_GUARD = b"\xff" * 32
+# A Kafka record can be this much larger than the stored one.
+_OVERHEAD_BYTES_MAX = 16
+_VARINT_BITS_MAX = 70
+_ZSTD_LEVEL = 1
+_CACHED_PREFIXES = 4_096
+_SHORT_BYTES = 512
+_CACHED_NAME_LENGTH_MAX = 200
+
+
+class KafkaBatchDecoder:
+    """Decodes one batch in steps, so that its caller can let other work run in between.
+
+    Every method raises KafkaRefused for a batch that must not be stored.
+    """
+
+    def __init__(self, data: bytes, header: KafkaBatchHeader) -> None:
+        """`header` must come from `parse_header(data)`, which checks size and checksum."""
+        _check_header(header)
+        self.batch = b""  # This is the result of `steps`. It is compressed if the input was.
+        self._data = data
+        self._header = header
+        self._body = memoryview(b"")
+        self._step_items = 0  # the records and headers of the latest step
+        self._record_count = 0
+        self._header_count = 0
+
+    def steps(self, bytes_max: int) -> Iterator[int]:
+        """Yields the cost of each step, as the bytes of ordinary records that take as long."""
+        yield from self.decompression(bytes_max)
+        encoded: list[bytes] = []
+        for run, count in _runs(self._body, self._header.record_count):
+            for part in self._transcode(run, count):
+                encoded.append(part)
+                yield len(part) + _ITEM_BYTES * self._step_items if part else RUN_BYTES
+        self._body = memoryview(b"")
+        batch = OpaqueRecordBatch(record_count=self._record_count)
+        size = sum(map(len, encoded))
+        if not self._header.attributes & batch_format.CODEC_MASK:
+            self.batch = b"".join((batch.SerializeToString(), _RECORDS[size], *encoded))
+            return
+        batch.compressed = yield from _compressed(encoded, size)
+        batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, size
+        self.batch = batch.SerializeToString()
+
+    def decompression(self, bytes_max: int) -> Iterator[int]:
+        """Yields the first of the `steps`, which must also precede `examine`."""
+        parts = []
+        for part in decompress(
+            self._header.attributes & batch_format.CODEC_MASK,
+            memoryview(self._data)[HEADER_BYTES:],
+            bytes_max + _OVERHEAD_BYTES_MAX * self._header.record_count,
+        ):
+            parts.append(part)
+            yield len(part) // 4 or RUN_BYTES
+        self._body = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
+
+    def examine(self, limits: BatchLimits) -> Iterator[tuple[int, KafkaRefused | None]]:
+        """Decodes each record of a refused batch alone, instead of `steps`. Yields its size and
+        its fault, if it has one. Raises KafkaRefused where the records cannot be told apart."""
+        body, start = self._body, 0
+        for index in range(self._header.record_count):
+            length, at = _read_varint(body, start)
+            record, start = body[start : at + length], at + length
+            if length < 0 or start > len(body):
+                yield 0, invalid("a record is truncated")
+                return
+            self._record_count, self._header_count = index, 0
+            try:
+                self._check_record(record, limits)
+            except KafkaRefused as fault:
+                yield len(record), fault
+            else:
+                yield len(record), None
+
+    def _check_record(self, data: memoryview, limits: BatchLimits) -> None:
+        if len(data) > RUN_BYTES:
+            _check_large_record(data)
+        (encoded,) = OpaqueRecordList.FromString(b"".join(self._transcode(data, 1))).records
+        size = len(encoded)
+        if limits.requires_keys and not encoded.startswith(_KEY.tag):  # A key is the first field.
+            raise invalid("a record has no key, which a compacted topic requires")
+        if size > limits.record_bytes_max:
+            text = f"a record has {size} bytes, {limits.record_bytes_max} are allowed"
+            raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+
+    def _transcode(self, run: memoryview, count: int) -> Iterator[bytes]:
+        """Yields the `RecordList` of the `count` records that follow those decoded so far."""
+        header = batch_format.bare_header(self._header._replace(attributes=0, record_count=count))
+        guarded = b"".join((header, run, _GUARD))
+        try:
+            reader = DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)])
+            # The reader starts again after its end, which `chain` prevents.
+            records = enumerate(chain(reader), self._record_count)
+            pause = [b""] if len(run) > RUN_BYTES else []  # Each stage copies a large record.
+            yield from pause
+            while encoded := self._encode(islice(records, _STEP_ITEMS)):
+                yield from pause
+                yield OpaqueRecordList(records=encoded).SerializeToString()
+                if self._step_items < _STEP_ITEMS:
+                    break
+        except UnicodeDecodeError as error:
+            raise invalid("a header name is not UTF-8") from error
+        # A length near 2^63 overflows the reader's check, and then fails to be allocated.
+        except (CorruptRecordException, OverflowError, MemoryError) as error:
+            raise invalid(f"a record is malformed: {error}") from error
+
+    def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
+        """Joins the fields of each `Record` by hand, which is much faster than building it. Each
+        record is read, checked and encoded in one pass, so that the next one reuses its memory."""
+        encoded, headers_before = [], self._header_count
+        is_full = False
+        last_timestamp_ms: object = self
+        timestamp = b""
+        for offset, record in records:
+            if record.offset != offset:
+                raise invalid("the offsets of the records are not consecutive")
+            if record.timestamp != last_timestamp_ms:
+                last_timestamp_ms = record.timestamp
+                timestamp = _timestamp_field(record.timestamp)
+            rest = timestamp
+            if record.headers or not timestamp:
+                rest = self._rest(record.timestamp, timestamp, record.headers)
+                is_full = self._header_count > headers_before + _STEP_ITEMS
+            if not offset and (codec := self._header.attributes & batch_format.CODEC_MASK):
+                rest = with_batch_codec(rest, codec)
+            key, value = record.key, record.value
+            if value is not None:
+                size = len(value)
+                prefix = _SHORT_VALUE[size] if size < _SHORT_BYTES else _VALUE[size]
+                rest = prefix + value + rest
+            encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
+            if is_full:
+                break
+        self._record_count += len(encoded)
+        self._step_items = len(encoded) + self._header_count - headers_before
+        return encoded
+
+    def _rest(
+        self, timestamp_ms: int | None, timestamp: bytes, headers: Sequence[KafkaHeader]
+    ) -> bytes:
+        """Returns the fields that follow the value."""
+        self._header_count += len(headers)
+        _check_header_count(len(headers))
+        if self._header_count > HEADERS_PER_BATCH_MAX:
+            text = f"a batch may have {HEADERS_PER_BATCH_MAX} headers: send smaller batches"
+            raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+        if timestamp and len(headers) <= HEADERS_MAX:
+            parts = [timestamp]
+            for name, value in headers:
+                if len(name) > _CACHED_NAME_LENGTH_MAX or not (field := _name_field(name)):
+                    break
+                if value is not None:
+                    field += _VALUE[len(value)] + value
+                parts += _HEADER[len(field)], field
+            else:
+                return b"".join(parts)
+        known_ms = NO_TIMESTAMP if timestamp_ms is None else timestamp_ms
+        return detailed_record(known_ms, headers).SerializeToString()
+
+
+def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes]:
+    if size <= RUN_BYTES:
+        return zstandard.compress(b"".join(parts), _ZSTD_LEVEL)
+    stream, compressed = zstandard.ZstdCompressor(_ZSTD_LEVEL).compressobj(size), []
+    for part in parts:
+        for at in range(0, len(part), RUN_BYTES):
+            compressed.append(stream.compress(chunk := part[at : at + RUN_BYTES]))
+            yield len(chunk) // 2
+    return b"".join((*compressed, stream.flush()))
+
+
+def _check_header(header: KafkaBatchHeader) -> None:
+    if header.attributes & batch_format.CONTROL:
+        raise invalid("clients may not write control batches")
+    if header.attributes & batch_format.LOG_APPEND_TIME:
+        raise KafkaRefused(KafkaCode.INVALID_TIMESTAMP, "a producer may not set LogAppendTime")
+    if header.record_count < 1 or header.last_offset_delta != header.record_count - 1:
+        raise invalid(
+            f"the batch has {header.record_count} records,"
+            f" and its last offset delta is {header.last_offset_delta}"
+        )
+    if header.record_count > RECORDS_MAX:
+        text = f"a batch may have {RECORDS_MAX} records: send smaller batches"
+        raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+    if header.producer_id >= 0 and min(header.producer_epoch, header.base_sequence) < 0:
+        raise invalid("a batch with a producer id needs an epoch and a sequence number")
+
+
+def _runs(body: memoryview, record_count: int) -> Iterator[tuple[memoryview, int]]:
+    """Yields runs of whole records and their counts. Only a single record exceeds RUN_BYTES."""
+    start = 0
+    while len(body) - start > RUN_BYTES:
+        end, count = _run_from(body, start, record_count)
+        if not count:
+            raise invalid("the batch has more records than it claims")
+        if end > len(body):
+            raise invalid("a record is truncated")
+        if end - start > RUN_BYTES:
+            _check_large_record(body[start:end])
+        yield body[start:end], count
+        start, record_count = end, record_count - count
+    if record_count or start < len(body):
+        yield body[start:], record_count
+
+
+def _run_from(body: memoryview, start: int, count_max: int) -> tuple[int, int]:
+    """Returns the end and the record count of a run, where more than RUN_BYTES remain."""
+    end, limit = start, start + RUN_BYTES
+    for count in range(count_max):
+        if end >= limit:
+            return end, count
+        # Most records have a length of one or two bytes, which is not worth a call.
+        if (low := body[end]) < 0x80:
+            following = end + 1 + (low >> 1)
+        elif (high := body[end + 1]) < 0x80:
+            following = end + 2 + (low >> 1 & 0x3F | high << 6)
+        else:
+            length, at = _read_varint(body, end)
+            following = at + max(0, length)
+        if following > limit and count:
+            return end, count
+        end = following
+    return end, count_max
+
+
+def _check_large_record(record: memoryview) -> None:
+    """An empty header grows from two bytes to 64 in the reader, so headers are counted first."""
+    at = 0
+    for _ in ("length", "attributes", "timestamp", "offset"):
+        _, at = _read_varint(record, at)
+    for _ in ("key", "value"):
+        length, at = _read_varint(record, at)
+        at += max(0, length)
+    _check_header_count(_read_varint(record, at)[0])
+
+
+def _check_header_count(count: int) -> None:
+    if count > KAFKA_HEADERS_MAX:
+        raise invalid(f"a record has {count} headers, {KAFKA_HEADERS_MAX} are allowed")
+
+
+def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
+    """Returns a zigzag number and the position after it."""
+    number = shift = 0
+    while at < len(data) and shift < _VARINT_BITS_MAX:
+        byte = data[at]
+        at += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            number &= 0xFFFF_FFFF_FFFF_FFFF  # The reader drops higher bits too.
+            return (number >> 1) ^ -(number & 1), at
+        shift += 7
+    raise invalid("a record is truncated")
+
+
+def _timestamp_field(timestamp_ms: int | None) -> bytes:
+    """Returns `Record.timestamp_ms`, or nothing if the broker cannot store this value in it."""
+    if timestamp_ms is not None and abs(timestamp_ms) > NUMBER_MAX:
+        raise KafkaRefused(KafkaCode.INVALID_TIMESTAMP, f"timestamp {timestamp_ms} is out of range")
+    return b"" if timestamp_ms is None or timestamp_ms < 0 else b"\x18" + _varint(timestamp_ms)
+
+
+@lru_cache(maxsize=_CACHED_PREFIXES)
+def _name_field(name: str) -> bytes:
+    """Returns `Header.name`, or nothing if the broker refuses this name."""
+    encoded = name.encode()
+    return _KEY[len(encoded)] + encoded if is_ordinary_name(name) else b""
+
+
+def _varint(number: int) -> bytes:
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
+
+
+class _FieldPrefixes(dict[int, bytes]):
+    """Maps a length to the bytes that precede a protobuf field of that length."""
+
+    def __init__(self, field_number: int) -> None:
+        self.tag = _varint(field_number << 3 | 2)
+
+    def __missing__(self, length: int) -> bytes:
+        prefix = self.tag + _varint(length)
+        if length < _CACHED_PREFIXES:
+            self[length] = prefix
+        return prefix
+
+
+# A header's name and value have the same field numbers as a record's key and value.
+_KEY, _VALUE, _HEADER = _FieldPrefixes(1), _FieldPrefixes(2), _FieldPrefixes(4)
+_RECORDS = _FieldPrefixes(4)
+# Indexing a list is faster than a subclass of dict, which matters for small records.
+_SHORT_VALUE = [_VALUE[size] for size in range(_SHORT_BYTES)]

@@ -1,0 +1,290 @@
+"""Creates what a plan has and the cluster lacks. Only a policy's settings are ever replaced."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from cluster.tasks import TaskGroup
+from node.base.rpc.errors import RequestRefused
+from node.protocols.rabbitmq_import.definitions import PREDECLARED
+from node.protocols.rabbitmq_import.plan import (
+    EDIT_ADVICE,
+    ImportPlan,
+    PlannedBinding,
+    PlannedExchange,
+    PlannedQueue,
+    PlannedUser,
+)
+from node.protocols.rabbitmq_import.report import ImportItem, ImportReport, ItemOutcome
+from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX
+from node.store.metadata.topics.model import TOPICS_MAX
+from node.store.metadata.topics.queue_settings import refuse_other_config
+from quorumq import errors
+from quorumq.admin import Admin
+from quorumq.routing import Routing
+from quorumq.security import Security
+from quorumq.v1.queues_pb2 import QueueInfo
+from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
+from quorumq.v1.security_pb2 import AclAction
+
+T = TypeVar("T")
+
+_ITEMS_PER_TURN = 1_000
+_CALLS_MAX = 8  # at a time
+_CONFLICT_ADVICE = "Delete it and import again, or keep it as it is."
+# These concern one item. Any other error ends the import.
+_ADVICE: dict[type[errors.QuorumqError], str] = {
+    errors.AlreadyExists: _CONFLICT_ADVICE,
+    errors.QuotaReached: "Raise the quota or delete what is unused, and import again.",
+    errors.PermissionDenied: "Import again as a principal that has this right.",
+    errors.InvalidRequest: EDIT_ADVICE,
+    errors.NotFound: "Create it and import again.",
+    errors.FailedPrecondition: "Import again when this has changed.",
+}
+_REFUSALS = tuple(_ADVICE)
+
+_Change = Callable[[], Awaitable[object]]
+
+
+class BrokerClient(Protocol):
+    """Describes the part of `quorumq.Client` that an import uses."""
+
+    @property
+    def admin(self) -> Admin: ...
+
+    @property
+    def routing(self) -> Routing: ...
+
+    @property
+    def security(self) -> Security: ...
+
+
+class TopologyImporter:
+    """A dry run compares the plan with the cluster in the same way, but leaves out the changes."""
+
+    def __init__(
+        self, client: BrokerClient, plan: ImportPlan, report: ImportReport, *, is_dry_run: bool
+    ) -> None:
+        self._client = client
+        self._routing = client.routing
+        self._plan = plan
+        self._report = report
+        self._is_dry_run = is_dry_run
+        self._usable: set[tuple[str, str, str]] = set()  # kind, namespace and name
+        self._topics_left = TOPICS_MAX
+
+    async def run(self) -> None:
+        """Raises the QuorumqError that ended the import. It can be repeated from any point."""
+        exchanges = {(x.namespace, x.name): x.config for x in await self._routing.list_exchanges()}
+        queues = {(q.namespace, q.name): q for q in await self._routing.list_queues() if q.topic}
+        self._topics_left -= len(await self._client.admin.list_topics())
+        self._usable.update(("exchange", *key) for key in exchanges)
+        self._usable.update(("queue", *key) for key in queues)
+        for namespace in self._report.namespaces.values():
+            self._usable.update(("exchange", namespace, name) for name in PREDECLARED)
+        await _together(
+            partial(self._exchange, one, exchanges.get((one.namespace, one.item.name)))
+            for one in self._plan.exchanges
+        )
+        await _together(
+            partial(self._queue, one, queues.get((one.namespace, one.item.name)))
+            for one in self._plan.queues
+        )
+        await self._bindings()
+        if self._plan.users or self._plan.grants:
+            await self._users()
+
+    async def _change(self, item: ImportItem, outcome: ItemOutcome, change: _Change) -> bool:
+        try:
+            if not self._is_dry_run:
+                await change()
+        except _REFUSALS as error:
+            self._refused(item, error)
+            return False
+        self._report.count(item.kind, outcome)
+        return True
+
+    def _refused(self, item: ImportItem, error: errors.QuorumqError) -> None:
+        advice = next(text for kind, text in _ADVICE.items() if isinstance(error, kind))
+        self._report.skip(item, f"{error}.", advice)
+
+    def _conflict(self, item: ImportItem, namespace: str, field: str) -> None:
+        self._usable.discard((item.kind, namespace, item.name))
+        self._report.skip(item, f"It exists with a different {field}.", _CONFLICT_ADVICE)
+
+    async def _exchange(self, planned: PlannedExchange, current: ExchangeConfig | None) -> None:
+        item, namespace, config = planned
+        wanted = _settings(config)
+        if current is not None:
+            present = _settings(current)
+            names = ExchangeConfig.DESCRIPTOR.fields_by_name
+            differing = [name for name in names if wanted.get(name) != present.get(name)]
+            differing.sort(key="default_alternate_exchange".__eq__)
+            if differing and differing[0] != "default_alternate_exchange":
+                self._conflict(item, namespace, differing[0])
+                return
+            if not differing or differing[0] not in wanted:
+                self._report.count("exchange", "unchanged")
+                return
+        declare = partial(self._routing.declare_exchange, item.name, namespace=namespace, **wanted)
+        if await self._change(item, "created" if current is None else "updated", declare):
+            self._usable.add(("exchange", namespace, item.name))
+
+    async def _queue(self, planned: PlannedQueue, current: QueueInfo | None) -> None:
+        item, namespace, config, policy = planned
+        if current is not None:
+            try:
+                refuse_other_config(item.name, asked=config, current=current.config)
+            except RequestRefused as error:
+                self._conflict(
+                    item, namespace, error.error.field_violations[0].field.removeprefix("config.")
+                )
+                return
+            if policy is None or policy == current.policy:
+                self._report.count("queue", "unchanged")
+                return
+        elif self._topics_left <= 0:
+            problem = f"Each queue needs a topic, and a cluster has at most {TOPICS_MAX:,}."
+            self._report.skip(item, problem, "Use --vhost to divide them among clusters.")
+            return
+        self._topics_left -= current is None
+        declare = partial(
+            self._routing.declare_queue,
+            item.name,
+            namespace=namespace,
+            config=config,
+            policy=policy,
+        )
+        if await self._change(item, "created" if current is None else "updated", declare):
+            self._usable.add(("queue", namespace, item.name))
+        else:
+            self._topics_left += current is None
+
+    async def _bindings(self) -> None:
+        known = set()
+        async for binding in _in_turns(await self._routing.list_bindings()):
+            known.add(_identity(binding))
+        new: dict[str, list[PlannedBinding]] = defaultdict(list)
+        async for planned in _in_turns(self._plan.bindings):
+            if (identity := _identity(planned.binding)) in known:
+                self._report.count("binding", "unchanged")
+            elif self._has_ends(planned):
+                known.add(identity)
+                new[planned.binding.namespace].append(planned)
+        await _together(
+            partial(self._bind, bindings[start : start + BINDINGS_PER_COMMAND_MAX])
+            for bindings in new.values()
+            for start in range(0, len(bindings), BINDINGS_PER_COMMAND_MAX)
+        )
+
+    def _has_ends(self, planned: PlannedBinding) -> bool:
+        item, binding = planned
+        to = "queue" if binding.HasField("queue") else "exchange"
+        for kind, name in (("exchange", binding.source), (to, getattr(binding, to))):
+            if (kind, binding.namespace, name) in self._usable:
+                continue
+            if ImportItem(kind, item.vhost, name) in self._plan.defined:
+                problem = f"The {kind} at one of its ends was not imported."
+                advice = f"Once that {kind} exists, import again."
+            else:
+                problem = f"The {kind} {name} is neither in the file nor in the cluster."
+                advice = "Create it and import again."
+                if kind == "exchange":
+                    advice += " rabbitmqctl omits internal exchanges; the management UI does not."
+            self._report.skip(item, problem, advice)
+            return False
+        return True
+
+    async def _bind(self, planned: Sequence[PlannedBinding]) -> None:
+        added = len(planned)
+        try:
+            if not self._is_dry_run:
+                bindings = [one.binding for one in planned]
+                added = await self._routing.bind_many(bindings, namespace=bindings[0].namespace)
+        except _REFUSALS as error:
+            if len(planned) == 1:
+                self._refused(planned[0].item, error)
+            else:  # One bad binding refuses them all.
+                await self._bind(planned[: len(planned) // 2])
+                await self._bind(planned[len(planned) // 2 :])
+            return
+        self._report.count("binding", "created", added)
+        self._report.count("binding", "unchanged", len(planned) - added)
+
+    async def _users(self) -> None:
+        security = self._client.security
+        has_password = {user.name: user.has_password for user in await security.list_users()}
+        entries = {
+            (entry.principal, AclAction.Name(entry.action), entry.topic)
+            for entry in await security.list_acls()
+            if not entry.subscription
+        }
+        for planned in self._plan.users:
+            item, is_new = planned.item, planned.item.name not in has_password
+            if not is_new and (has_password[item.name] or not planned.password_hash):
+                self._report.count("user", "unchanged")
+                continue
+            change = partial(self._user, planned, is_new=is_new)
+            if await self._change(item, "created" if is_new else "updated", change):
+                has_password[item.name] = bool(planned.password_hash)
+        for item, action, pattern in self._plan.grants:
+            if item.name not in has_password:
+                self._report.skip(item, "The user was not imported.", "Create it and import again.")
+            elif (item.name, f"ACL_ACTION_{action.upper()}", pattern) in entries:
+                self._report.count("permission", "unchanged")
+            else:
+                grant = partial(security.grant, item.name, action, topic=pattern)
+                await self._change(item, "created", grant)
+
+    async def _user(self, planned: PlannedUser, *, is_new: bool) -> None:
+        security, (item, password_hash) = self._client.security, planned
+        if is_new:
+            await security.create_user(item.name)
+        if not password_hash:
+            return
+        with suppress(errors.FeatureNotEnabled):
+            # An older node ignores the hash, and reports a user without a password.
+            if (await security.alter_user(item.name, password_hash=password_hash)).has_password:
+                return
+        problem = "The password is not imported, because a node runs an older version."
+        self._report.note(item, problem, "Upgrade all nodes and import again.")
+
+
+def _settings(config: ExchangeConfig) -> dict[str, Any]:
+    """Returns the arguments of `Routing.declare_exchange`."""
+    settings = {
+        field.name: getattr(config, field.name)
+        for field in config.DESCRIPTOR.fields
+        if not field.has_presence or config.HasField(field.name)
+    }
+    kind = ExchangeType.Name(config.type).removeprefix("EXCHANGE_TYPE_")
+    return settings | {"type": kind.lower().replace("_", "-")}
+
+
+def _identity(binding: Binding) -> tuple[object, ...]:
+    arguments = sorted(argument.SerializeToString() for argument in binding.arguments)
+    ends = binding.source, binding.WhichOneof("destination"), binding.queue or binding.exchange
+    return binding.namespace, *ends, binding.routing_key, *arguments
+
+
+async def _in_turns(items: Iterable[T]) -> AsyncIterator[T]:
+    """Lets the event loop run now and then, because a node imports definitions too."""
+    for number, item in enumerate(items, 1):
+        yield item
+        if not number % _ITEMS_PER_TURN:
+            await asyncio.sleep(0)
+
+
+async def _together(changes: Iterator[_Change]) -> None:
+    async def work() -> None:
+        for change in changes:
+            await change()
+
+    async with TaskGroup("import") as tasks:
+        for number in range(_CALLS_MAX):
+            tasks.start(work(), name=f"call {number}")

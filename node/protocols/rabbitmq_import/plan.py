@@ -1,0 +1,302 @@
+"""Translates a definitions file into the declarations that recreate it. It needs no cluster."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from node.api.auth.messages import check_user_name
+from node.base.rpc.errors import RequestRefused
+from node.protocols.amqp import arguments as amqp
+from node.protocols.amqp.record_headers import headers_of
+from node.protocols.amqp.vhosts import namespace_of
+from node.protocols.rabbitmq_import.access import grants_of
+from node.protocols.rabbitmq_import.definitions import (
+    PREDECLARED,
+    Definition,
+    DefinitionsFile,
+    InvalidDefinitions,
+)
+from node.protocols.rabbitmq_import.passwords import password_hash_of
+from node.protocols.rabbitmq_import.policies import (
+    FORWARDING_ADVICE,
+    STORAGE_KEYS,
+    PatternCompiler,
+    PolicySet,
+    compile_here,
+)
+from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
+from quorumq.security import AclAction
+from quorumq.v1.queues_pb2 import QueueConfig
+from quorumq.v1.routing_pb2 import Binding, ExchangeConfig
+
+EDIT_ADVICE = "Correct it in the file and import again."
+
+_HARMLESS_ARGUMENTS = ("x-queue-type", *(f"x-{key}" for key in STORAGE_KEYS))
+_QUOTA_ADVICE = "`quorumq quota set` limits a principal's connections and a namespace's partitions."
+
+
+class PlannedExchange(NamedTuple):
+    item: ImportItem
+    namespace: str
+    config: ExchangeConfig
+
+
+class PlannedQueue(NamedTuple):
+    item: ImportItem
+    namespace: str
+    config: QueueConfig
+    policy: QueueConfig | None
+
+
+class PlannedBinding(NamedTuple):
+    item: ImportItem
+    binding: Binding  # with its namespace
+
+
+class PlannedUser(NamedTuple):
+    item: ImportItem
+    password_hash: str
+
+
+class PlannedGrant(NamedTuple):
+    item: ImportItem
+    action: AclAction
+    pattern: str
+
+
+class ImportPlan:
+    """Reads the whole file before anything is changed. Raises InvalidDefinitions."""
+
+    def __init__(
+        self,
+        file: DefinitionsFile,
+        report: ImportReport,
+        *,
+        with_users: bool,
+        compiler: PatternCompiler = compile_here,
+    ) -> None:
+        self.exchanges: list[PlannedExchange] = []
+        self.queues: list[PlannedQueue] = []
+        self.bindings: list[PlannedBinding] = []
+        self.users: list[PlannedUser] = []
+        self.grants: list[PlannedGrant] = []
+        # The exchanges and queues that the file has, whether or not they can be imported.
+        self.defined: set[ImportItem] = set()
+        self._of_rabbitmq: set[ImportItem] = set()
+        self._report = report
+        self._policies = PolicySet(report, compiler)
+        for vhost in file.items("vhosts"):
+            self._namespace(vhost)
+        self._read_settings(file)
+        for definition in file.items("exchanges"):
+            self._add_exchange(definition)
+        for definition in file.items("queues"):
+            self._add_queue(definition)
+        for definition in file.items("bindings"):
+            self._add_binding(definition)
+        self._check_predeclared()
+        if with_users:
+            self._add_users(file)
+        elif count := len(list(file.items("users"))):
+            report.note(
+                ImportItem("section", "", "users"),
+                f"Users ({count}) and their permissions were left out.",
+                "--users imports them.",
+            )
+
+    def _namespace(self, definition: Definition) -> str:
+        try:
+            namespace = namespace_of(definition.vhost)
+        except RequestRefused as error:
+            raise InvalidDefinitions(f"{definition.place}: virtual host: {error}") from error
+        known = self._report.namespaces
+        if definition.vhost not in known and namespace in known.values():
+            raise InvalidDefinitions(
+                "the virtual hosts '/' and 'default' would share the namespace default; rename"
+                " one of them in the file, or choose one with --vhost"
+            )
+        known[definition.vhost] = namespace
+        return namespace
+
+    def _read_settings(self, file: DefinitionsFile) -> None:
+        report = self._report
+        if file.is_vhost_assumed:
+            problem = "The file does not name its virtual host, so / was assumed."
+            report.note(ImportItem("virtual host", "", "/"), problem, "--vhost names another.")
+        for policy in file.items("policies"):
+            self._policies.add(_item("policy", policy), policy)
+        for parameter in file.items("parameters"):
+            # Its value is never shown, because it may contain a password.
+            component = parameter.get("component", str)
+            item = _item(component.replace("_", " "), parameter)
+            if component == "operator_policy":
+                self._policies.add(item, parameter.inner("value"))
+            elif component == "vhost-limits":
+                report.note(item, "Limits are not imported.", _QUOTA_ADVICE)
+            elif component == "shovel" or component.startswith("federation"):
+                report.lacks(item, "Shovels and federation are not supported.", FORWARDING_ADVICE)
+            else:
+                report.lacks(item, "This parameter has no equivalent.", "Check what uses it.")
+        for parameter in file.items("global_parameters"):
+            name = parameter.get("name", str)
+            if not name.startswith(("cluster_", "internal_cluster_", "imported_definition_")):
+                report.note(ImportItem("global parameter", "", name), "It has no equivalent.")
+        for name in file.unknown_sections():
+            report.lacks(ImportItem("section", "", name), "It is unknown.", "Check its spelling.")
+
+    def _is_wanted(self, item: ImportItem, arguments: Mapping[str, Any]) -> bool:
+        if item in self.defined:
+            self._report.note(item, "It is defined twice, and the first definition applies.")
+            return False
+        self.defined.add(item)
+        if item.kind == "exchange" and item.name in ("", *PREDECLARED):
+            return False
+        if item.name.startswith("amq.") or "x-internal-purpose" in arguments:
+            self._of_rabbitmq.add(item)
+            if not item.name.startswith("amq.rabbitmq."):
+                self._report.note(item, "RabbitMQ created it, so it is left out with its bindings.")
+            return False
+        return True
+
+    def _add_exchange(self, definition: Definition) -> None:
+        item, namespace = _item("exchange", definition), self._namespace(definition)
+        arguments = definition.table("arguments")
+        if not self._is_wanted(item, arguments):
+            return
+        kind = definition.get("type", str)
+        if kind not in amqp.DECLARABLE_TYPES:
+            advice = f"Use one of {', '.join(amqp.DECLARABLE_TYPES)}."
+            self._report.skip(item, f"The exchange type {kind} is not supported.", advice)
+            return
+        by_policy = self._policies.alternate_exchange(item)
+        try:
+            config = amqp.exchange_config(
+                kind,
+                arguments,
+                durable=definition.get("durable", bool, True),
+                auto_delete=definition.get("auto_delete", bool, False),
+                internal=definition.get("internal", bool, False),
+            )
+            if by_policy is not None:
+                alternate = amqp.alternate_exchange({amqp.ALTERNATE_EXCHANGE: by_policy})
+                config.default_alternate_exchange = alternate or ""
+        except amqp.InvalidArgument as error:
+            self._report.skip(item, _invalid(error), EDIT_ADVICE)
+            return
+        self._note_ignored(item, arguments.keys() - amqp.exchange_declaration(config)[1].keys())
+        self.exchanges.append(PlannedExchange(item, namespace, config))
+
+    def _add_queue(self, definition: Definition) -> None:
+        item, namespace = _item("queue", definition), self._namespace(definition)
+        arguments = definition.table("arguments")
+        if not self._is_wanted(item, arguments):
+            return
+        kind = str(arguments.get("x-queue-type", definition.get("type", str, "classic")))
+        kind = "classic" if kind == "undefined" else kind  # Some 3.13 releases write this.
+        if kind not in ("classic", "quorum"):
+            advice = "Create a topic, and read it with a quorumq or Kafka client."
+            self._report.skip(item, f"Queues of type {kind} are not supported.", advice)
+            return
+        overrides = self._policies.queue_arguments(item, kind, arguments)
+        if "x-dead-letter-routing-key" in overrides:
+            overrides.setdefault("x-dead-letter-exchange", arguments.get("x-dead-letter-exchange"))
+        try:
+            config = amqp.queue_config(
+                arguments | {"x-queue-type": kind},
+                durable=definition.get("durable", bool, True),
+                auto_delete=definition.get("auto_delete", bool, False),
+            )
+            policy = amqp.queue_config(overrides)
+        except amqp.InvalidArgument as error:
+            self._report.skip(item, _invalid(error), EDIT_ADVICE)
+            return
+        self._note_ignored(item, arguments.keys() - {*amqp.QUEUE_ARGUMENTS, *_HARMLESS_ARGUMENTS})
+        self.queues.append(
+            PlannedQueue(item, namespace, config, policy if policy.ByteSize() else None)
+        )
+
+    def _note_ignored(self, item: ImportItem, names: Iterable[str]) -> None:
+        for name in sorted(names):
+            advice = "Declarations that have it still succeed."
+            self._report.note(item, f"The argument {name} has no effect.", advice)
+
+    def _add_binding(self, definition: Definition) -> None:
+        source, target = definition.get("source", str), definition.get("destination", str)
+        kind, key = definition.get("destination_type", str), definition.get("routing_key", str, "")
+        if kind not in ("queue", "exchange"):
+            raise InvalidDefinitions(
+                f"{definition.place}: destination_type must be queue or exchange"
+            )
+        vhost = definition.vhost
+        if not source or ImportItem(kind, vhost, target) in self._of_rabbitmq:
+            return
+        item = ImportItem("binding", vhost, f"{source} -> {target}" + (f" ({key})" if key else ""))
+        if source.startswith("amq.") and source not in PREDECLARED:
+            advice = "Use quorumq's logs, metrics and `quorumq trace`."
+            self._report.skip(item, f"There is no exchange {source}.", advice)
+            return
+        try:
+            arguments = list(headers_of(definition.table("arguments")))
+        except (ValueError, OverflowError, struct.error) as error:
+            self._report.skip(item, f"Its arguments cannot be encoded: {error}.", EDIT_ADVICE)
+            return
+        binding = Binding(
+            namespace=self._namespace(definition),
+            source=source,
+            queue=target if kind == "queue" else None,
+            exchange=target if kind == "exchange" else None,
+            routing_key=key,
+            arguments=arguments,
+        )
+        self.bindings.append(PlannedBinding(item, binding))
+
+    def _check_predeclared(self) -> None:
+        for item in (
+            ImportItem("exchange", v, n) for v in self._report.namespaces for n in PREDECLARED
+        ):
+            if self._policies.alternate_exchange(item) is not None:
+                self._report.lacks(
+                    item,
+                    "A policy gives it an alternate exchange, which a predeclared one cannot have.",
+                    "If applications publish to it, move them to an exchange of their own.",
+                )
+
+    def _add_users(self, file: DefinitionsFile) -> None:
+        report = self._report
+        for permission in file.items("permissions"):
+            item = ImportItem("permission", permission.vhost, permission.get("user", str))
+            namespace = self._namespace(permission)
+            for action, pattern in grants_of(item, permission, report):
+                self.grants.append(PlannedGrant(item, action, f"{namespace}/{pattern}"))
+        for permission in file.items("topic_permissions"):
+            report.lacks(
+                ImportItem("topic permission", permission.vhost, permission.get("user", str)),
+                "Rights cannot depend on the routing key, so a right on the exchange covers all.",
+                "Use separate exchanges if the keys must stay apart.",
+            )
+        permitted = {permission.get("user", str) for permission in file.items("permissions")}
+        for user in file.items("users"):
+            item = ImportItem("user", "", user.get("name", str))
+            if file.is_filtered and item.name not in permitted:
+                continue
+            try:
+                check_user_name(item.name)
+            except RequestRefused as error:
+                report.skip(item, f"{error}.", EDIT_ADVICE)
+                continue
+            self.users.append(PlannedUser(item, password_hash_of(item, user, report)))
+            if user.table("limits"):
+                report.note(item, "Limits are not imported.", _QUOTA_ADVICE)
+            if user.fields.get("tags"):
+                advice = "Use `quorumq acl grant NAME admin --cluster`, or describe for monitoring."
+                report.note(item, "Management tags are not imported.", advice)
+
+
+def _item(kind: str, definition: Definition) -> ImportItem:
+    return ImportItem(kind, definition.vhost, definition.get("name", str))
+
+
+def _invalid(error: amqp.InvalidArgument) -> str:
+    return f"The value of {error.name}, given directly or by a policy, is refused: {error.why}."

@@ -1,0 +1,1 @@
+"""Assembles and runs a node. No other package wires services together."""

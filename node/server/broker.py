@@ -1,0 +1,173 @@
+"""A node without its disk, ports and clock: its part in the cluster (cluster/api.py), and what it
+stores and does for partitions. server.py gives it the real ones, the simulator virtual ones.
+
+    start: place in a cluster -> controller's replica -> partitions as the catalog says
+    stop:  refuse new work -> hand every leadership over -> end
+
+Background work, each a task of its own: opening and deleting replicas,
+maintenance of partition leaders, key compaction, room for new data.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+
+from cluster.api import Bootstrap, CatalogMachine, Cluster, ClusterOptions, Platform
+from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
+from cluster.interfaces import LogStore, SnapshotStore, StorageError
+from cluster.tasks import TaskGroup
+from node.base.config import default_of
+from node.base.counters import NodeCounters
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.topic_settings import settings_of_number
+from node.store.replica.compactor import KeyCompactor
+from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.maintenance import LeaderMaintenance
+from node.store.replica.store import PartitionStore
+from node.store.replica.sweeper import CompactionSweeper
+from node.store.replica.time_corrector import TimeCorrector
+from node.store.replica.uptime import Uptime
+from node.store.storage.checkpoints import CheckpointStore
+from node.store.storage.raft_log import RaftLog
+from node.store.storage.reclaim import Reclaimer, ReclaimOptions
+from node.store.storage.tail_cache import TailBudget
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokerOptions(ClusterOptions):
+    reclaim: ReclaimOptions = field(default_factory=ReclaimOptions)
+    tail_budget_bytes: int = default_of("tail_budget_bytes")
+    clock_skew_ms_max: int = default_of("clock_skew_ms_max")
+    retention_interval_ms: int = default_of("retention_interval_ms")
+
+
+class Broker:
+    """One per node. `cluster` and `router` are what its services stand on."""
+
+    def __init__(
+        self,
+        platform: Platform,
+        bootstrap: Bootstrap,
+        options: BrokerOptions,
+        counters: NodeCounters,
+    ) -> None:
+        self.me = bootstrap.me
+        self.engine = platform.engine
+        self.counters = counters
+        self._options = options
+        self._tail_budget = TailBudget(options.tail_budget_bytes)
+        self.catalog = catalog = TopicCatalog()
+        self.cluster = cluster = Cluster(
+            platform,
+            bootstrap,
+            options,
+            machine=CatalogMachine(catalog, CATALOG_CODEC),
+            controller_storage=self._controller_storage,
+        )
+        self.controller = cluster.controller
+        self._catalog = catalog
+        self._tasks = TaskGroup(f"broker-{cluster.node_id}", on_failure=cluster.task_failed)
+        self.reclaimer = Reclaimer(
+            self.engine,
+            logs=lambda: [local.log for local in self.replicas.all()],
+            options=options.reclaim,
+        )
+        self.replicas = LocalReplicas(
+            cluster,
+            self.engine,
+            tail_budget=self._tail_budget,
+            new_store=self._new_store,
+            on_deleted=self.reclaimer.deleted,
+            damaged=platform.failed,
+        )
+        self._uptime = Uptime(cluster)
+        self._corrector = TimeCorrector(self.replicas, interval_ms=options.retention_interval_ms)
+        self.router = PartitionRouter(cluster, catalog, self.replicas)
+        self.maintenance = LeaderMaintenance(
+            self.replicas,
+            settings_of=lambda topic: settings_of_number(catalog, topic),
+            subscriptions_of=lambda topic: [
+                row.subscription_id for row in catalog.subscriptions_of(topic)
+            ],
+            is_deleted=catalog.is_deleted,
+            deletions=lambda: catalog.deleted_subscription_count,
+            is_nameless=lambda producer_id: catalog.producer_by_id(producer_id) is None,
+            machine_version=lambda: catalog.counters.machine_version,
+            damaged=self._repair,
+            interval_ms=options.retention_interval_ms,
+        )
+
+    async def start(self) -> None:
+        """Returns when this node has its place in a cluster; its groups find their leaders then."""
+        await self.cluster.start()
+        self._tasks.start(self.replicas.run(), name="replicas")
+        self._tasks.start(self.replicas.sweep(), name="sweep")
+        self._tasks.start(self.maintenance.run(), name="maintenance")
+        self._tasks.start(self.reclaimer.run(), name="reclaim")
+        self._tasks.start(self._uptime.run(), name="uptime")
+        self._tasks.start(self._corrector.run(), name="time-corrector")
+        self._start_compaction()
+
+    def _start_compaction(self) -> None:
+        catalog, interval_ms = self._catalog, self._options.retention_interval_ms
+        compactor = KeyCompactor(
+            self.replicas,
+            settings_of=lambda topic: settings_of_number(catalog, topic),
+            queues_of=lambda topic: [row.subscription_id for row in catalog.queues_of(topic)],
+            damaged=self._repair,
+            interval_ms=interval_ms,
+        )
+        sweeper = CompactionSweeper(
+            self.replicas, self.engine, self.counters, damaged=self._repair, interval_ms=interval_ms
+        )
+        self._tasks.start(compactor.run(), name="compaction")
+        self._tasks.start(sweeper.run(), name="compaction-sweep")
+
+    async def hand_over_leaderships(self, *, within_s: float) -> None:
+        """Returns when nothing is led here that others can take, or the time is up."""
+        self.counters.leaders_handed_over += await self.cluster.hand_over_leaderships(
+            within_s=within_s
+        )
+
+    async def stop(self, *, grace_s: float) -> None:
+        """Hand leaderships over for at most `grace_s`, then end all tasks. The engine stays
+        open."""
+        self.cluster.start_draining()
+        await self.hand_over_leaderships(within_s=grace_s)
+        await self._tasks.cancel_and_wait()
+        await self.cluster.stop()
+
+    def _repair(self, local: LocalReplica, error: StorageError) -> None:
+        logger.warning("group %d: %s", local.group_id, error)
+        self._tasks.start(self.router.repair(local, error), name=f"repair-{local.group_id}")
+
+    def _controller_storage(self) -> tuple[LogStore, SnapshotStore]:
+        return (
+            RaftLog(self.engine, CONTROLLER_GROUP_ID, self._tail_budget),
+            CheckpointStore(self.engine, CONTROLLER_GROUP_ID),
+        )
+
+    def _new_store(
+        self, row: CatalogGroup, log: RaftLog, consumed: dict[int, None]
+    ) -> PartitionStore:
+        topic = self._catalog.topic(row.owner)
+        return PartitionStore(
+            group_id=row.group_id,
+            machine_version=row.machine_version,
+            consumed=consumed,
+            is_only_partition=topic is not None and topic.partitions == 1,
+            reader=self.engine,
+            log=log,
+            clock=self.cluster.running_clock,
+            clock_offset_ms=self.cluster.time.offset_ms,
+            unconfirmed_ms=lambda: self.cluster.time.unconfirmed_ms,
+            uptime_since_ms=self._uptime.since_ms,
+            request_correction=self._corrector.request,
+            clock_skew_ms_max=self._options.clock_skew_ms_max,
+            counters=self.counters,
+        )

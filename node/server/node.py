@@ -1,0 +1,661 @@
+"""The composition root: one node on a real disk, real ports and real time.
+
+data folder -> engine -> Broker -> Services -> metrics and health -> peer server
+-> Broker.start (finds its cluster) -> optional listeners -> client server
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import random
+import secrets
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, Protocol
+
+import grpc
+from prometheus_client.core import Metric
+
+from cluster import worker_names
+from cluster.api import (
+    Bootstrap,
+    ControllerReplaced,
+    HostOptions,
+    MistakenFounding,
+    NotAMember,
+    Platform,
+    RaftOptions,
+    UnknownMachineVersion,
+)
+from cluster.controller import commands as c
+from cluster.identity import Identity
+from cluster.interfaces import (
+    CorruptEntry,
+    LostDurableData,
+    Receiver,
+    StorageError,
+    Transport,
+)
+from cluster.peer_server import PeerServer
+from cluster.tasks import TaskGroup
+from cluster.transport import TcpTransport
+from node.api.auth.options import SecurityOptions
+from node.api.turns import InputTurns
+from node.base import startup
+from node.base.config import NodeConfig
+from node.base.counters import NodeCounters, watch_loop
+from node.base.rpc.errors import status_of
+from node.base.rpc.peer_channel import PeerChannel, PeerServices
+from node.base.tls.certificates import hosts_of
+from node.base.tls.exposure import exposure_warnings, host_warnings
+from node.base.tls.terminator import TlsTerminator
+from node.log.produce.service import ProduceLimits
+from node.partition.commands import NewerMachineVersion
+from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
+from node.protocols.connection.proxy_stream import ProxyPolicy
+from node.protocols.connection.server import ServerParts
+from node.protocols.connection.trusted_proxies import TrustedProxies
+from node.protocols.grpc.adapter import GrpcAdapter
+from node.protocols.grpc.binding import PrivateSocket, bind
+from node.protocols.grpc.connections import GrpcConnections
+from node.protocols.grpc.ending import note_starters
+from node.protocols.grpc.options import server_options
+from node.protocols.grpc.origins import behind, direct_origin
+from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION, ClientRelay
+from node.protocols.grpc.sockets import DirectSockets, RelayedSockets
+from node.server import huge_pages
+from node.server.broker import Broker, BrokerOptions
+from node.server.listeners import OptionalListeners
+from node.server.observability import logs
+from node.server.observability.exposition import MetricsServer, Sources, read_metrics
+from node.server.observability.health import Health
+from node.server.services import ServiceOptions, Services
+from node.server.tls_setup import load_tls
+from node.store.metadata.catalog_access import shown
+from node.store.metadata.objects.endpoints import await_advertised
+from node.store.metadata.topics.topic_settings import FEATURE_LEVEL
+from node.store.replica import collector
+from node.store.salvage import directory as salvage
+from node.store.storage import set_aside
+from node.store.storage.checkpoints import CorruptCheckpoint
+from node.store.storage.disk_watch import DiskWatch
+from node.store.storage.engine import EngineSettings
+from node.store.storage.folder import (
+    FORMAT_VERSION,
+    ROOM_TO_OPEN_BYTES,
+    SPILL,
+    DataFolder,
+    FolderLimits,
+)
+from node.store.storage.reclaim import ReclaimOptions
+from node.store.storage.spill_files import SpillFolder
+
+logger = logging.getLogger(__name__)
+
+# With these the node's data is set aside, and it begins anew.
+_DATA_LOST = (CorruptEntry, CorruptCheckpoint, LostDurableData)
+_SERVER_GRACE_S = 1.0
+# What clients are told of this node's configuration (GetCluster).
+_SHOWN_LIMITS = (
+    "inflight_bytes_max",
+    "connection_inflight_bytes_max",
+    "connection_inflight_requests_max",
+    "calls_max",
+    "read_streams_max",
+    "read_inflight_bytes_max",
+)
+
+
+class SystemClock:
+    """cluster.interfaces.Clock."""
+
+    def wall_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+    def monotonic_ms(self) -> int:
+        return time.monotonic_ns() // 1_000_000
+
+
+class Supervision(Protocol):
+    """Connects a Node that runs as a worker to its supervisor (node/server/workers/worker.py)."""
+
+    is_retiring: bool
+    lock: int  # This descriptor holds the lock of the node's data directory.
+
+    def attach(self, node: Node | None) -> None:
+        """Names the Node that the process runs now."""
+
+    def is_node_ready(self) -> bool: ...
+
+    async def await_catalog(self, node: Node) -> None:
+        """Returns when a Node that has found its cluster may open the ports for clients."""
+
+
+class Node:
+    """`start` returns when the node serves; `stopped` ends when it must stop, with the error that
+    forces it to or None."""
+
+    def __init__(self, config: NodeConfig, supervision: Supervision | None = None) -> None:
+        self.config = config
+        self._supervision = supervision
+        self._is_worker = supervision is not None
+        self._is_retiring = supervision is not None and supervision.is_retiring
+        self.clock = SystemClock()
+        self.random = random.Random(secrets.randbits(64))
+        self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        self.folder: DataFolder | None = None
+        self._unreplaced: Path | None = None  # where the node's data was set aside
+        self.broker: Broker | None = None
+        self._spill: SpillFolder | None = None
+        self.services: Services | None = None
+        self.counters = NodeCounters()
+        self.transport: TcpTransport
+        self.peer_server: PeerServer | None = None
+        self._sources: Sources | None = None
+        self.health = Health(
+            config.ready_delay_ms / 1000, lambda: supervision is None or supervision.is_node_ready()
+        )
+        self._tls = load_tls(config)
+        if self._tls is not None and not config.worker:
+            _warn_of_hosts(config, self._tls)
+        self._proxy = ProxyPolicy.of(config, "grpc")
+        open_files_max = raise_open_files_limit()
+        self._listeners = OptionalListeners(
+            config, open_files_max, is_worker=self._is_worker, is_retiring=self._is_retiring
+        )
+        self._connections_max = client_connections_max(
+            open_files_max,
+            config.connections_max,
+            DESCRIPTORS_PER_CONNECTION if self._tls or self._proxy else 1,
+            taken=self._listeners.connections_max,
+        )
+        self._turns = InputTurns(time.perf_counter)
+        self._grpc_adapter = GrpcAdapter(
+            self.counters, calls_max=config.calls_max, turns=self._turns
+        )
+        self._metrics: MetricsServer | None = None
+        self._tasks = TaskGroup("node", on_failure=self._task_failed)
+        self._server: grpc.aio.Server | None = None  # of clients
+        self._relay: ClientRelay | None = None
+        self._grpc_socket: PrivateSocket | None = None
+
+    async def start(self) -> None:
+        """Raises StartupError."""
+        config = self.config
+        folder = self.folder = _open_folder(config, self._supervision)
+        if reason := folder.lost_durable_data:
+            text = "durable data was lost, this node rejoins as a new incarnation: %s"
+            logger.critical(text, reason)
+        self._unreplaced = set_aside.unreplaced(folder.path)
+        identity = Identity(
+            node_id=config.node_id,
+            incarnation=folder.incarnation,
+            boot_id=secrets.token_hex(8),
+            endpoint=config.peer_advertise,
+        )
+        broker = self.broker = self._broker(folder, identity)
+        _name_from_catalog(config, broker)
+        watch = self._disk_watch(folder, broker)
+        self._spill = SpillFolder(
+            folder.path / SPILL, watch, disk_free_bytes_min=config.disk_free_bytes_min
+        )
+        services = self.services = Services(
+            broker.cluster,
+            broker.router,
+            channels=lambda node_id: PeerChannel(self.transport, node_id),
+            disk=watch,
+            spill_files=self._spill,
+            counters=self.counters,
+            options=_service_options(config, self._connections_max),
+        )
+        peer_server = PeerServer(
+            broker.cluster,
+            identity,
+            on_failure=self._task_failed,
+            on_damage=self._frame_damaged,
+            services=PeerServices(services.peer_handlers(), status_of=status_of),
+            tls=self._tls,
+        )
+        if self._tls is not None:
+            self._tasks.start(self._tls.watch_files(), name="TLS files")
+        self._tasks.start(watch_loop(self.counters), name="loop watch")
+        opened = collector.spare_replicas(lambda: broker.replicas.opened)
+        self._tasks.start(opened, name="garbage collector")
+        # Before it has found its cluster, which may take long: a supervisor must see that it lives.
+        await self._show_metrics(broker, folder, watch, services)
+        self._listeners.prepare(self._server_parts(broker, services), self._tls)
+        self.peer_server = peer_server
+        if not self._is_worker:  # A supervisor accepts the connections of its workers.
+            await _listen_to_peers(peer_server, config.peer_listen)
+        try:
+            await self._find_cluster(broker)
+        except (StorageError, OSError, UnknownMachineVersion, NotAMember) as error:
+            self._failed(error)
+            return
+        if self._supervision is not None:
+            await self._supervision.await_catalog(self)
+        await self._serve_clients(services)
+        self._tasks.start(watch.run(), name="disk watch")
+        self._report_health(broker)
+        logger.info("this node serves clients at %s", config.listen)
+
+    async def _find_cluster(self, broker: Broker) -> None:
+        """Starts the broker. If it cannot rejoin without the data that it has set aside, the node
+        fails with that data salvaged."""
+
+        async def salvage_if_stranded(aside: Path) -> None:
+            await broker.cluster.await_stranded()
+            logger.warning("this node cannot rejoin its cluster empty, and salvages %s", aside)
+            try:
+                self._failed(await salvage.prepare(aside, self.config.node_id))
+            except startup.StartupError as error:
+                logger.critical("%s", error)
+
+        async with TaskGroup("bootstrap") as tasks:
+            if self._unreplaced is not None:
+                tasks.start(salvage_if_stranded(self._unreplaced), name="salvage")
+            try:
+                await broker.start()
+            finally:
+                tasks.cancel()
+
+    def _disk_watch(self, folder: DataFolder, broker: Broker) -> DiskWatch:
+        config = self.config
+        return DiskWatch(
+            folder,
+            disk_free_bytes_min=config.disk_free_bytes_min,
+            flush_slow_ms=config.flush_slow_ms,
+            hand_over=lambda: broker.hand_over_leaderships(within_s=config.grace_ms / 1000),
+            set_avoids_leadership=broker.cluster.set_avoids_leadership,
+            set_disk_full=broker.cluster.set_disk_full,
+            set_aside=set_aside.SetAsideData(folder.path),
+        )
+
+    def _report_health(self, broker: Broker) -> None:
+        node_id, endpoints = self.config.node_id, self.config.protocol_endpoints
+        advertised = partial(await_advertised, broker.router.catalog, node_id, endpoints)
+        self._tasks.start(self.health.follow(broker.cluster, advertised), name="health")
+
+    def _broker(self, folder: DataFolder, identity: Identity) -> Broker:
+        config = self.config
+
+        def new_transport(receiver: Receiver) -> Transport:
+            self.transport = TcpTransport(
+                receiver,
+                identity,
+                self.random,
+                on_failure=self._task_failed,
+                on_damage=self._frame_damaged,
+                tls=self._tls,
+            )
+            return self.transport
+
+        def bind_cluster(cluster_id: str) -> None:
+            folder.bind_cluster(cluster_id)
+            identity.cluster_id = cluster_id
+            self._grpc_adapter.cluster_id = shown(cluster_id)
+
+        platform = Platform(
+            engine=folder.engine,
+            new_transport=new_transport,
+            clock=self.clock,
+            random=self.random,
+            failed=self._failed,
+        )
+        bootstrap = Bootstrap(
+            me=_announcement(config, folder.incarnation, is_retiring=self._is_retiring),
+            initial_peers=dict(config.peers),
+            may_found=not (folder.former_cluster_id or self._unreplaced or config.worker),
+            new_cluster_id=lambda: secrets.token_hex(16),
+            bind_cluster=bind_cluster,
+        )
+        return Broker(platform, bootstrap, broker_options(config), self.counters)
+
+    async def _serve_clients(self, services: Services) -> None:
+        await self._listeners.start()
+        if self._is_retiring:
+            return
+        note_starters(asyncio.get_running_loop())
+        options = server_options(
+            calls_max=self.config.calls_max,
+            connections_max=self._connections_max,
+            is_shared=self._is_worker,
+        )
+        server = grpc.aio.server(options=options)
+        if self._tls or self._proxy:
+            self._relay = ClientRelay(
+                self._tls,
+                self._proxy,
+                connections_max=self._connections_max,
+                on_failure=self._task_failed,
+            )
+        connection_of = self._relay.origin_of if self._relay else direct_origin
+        origin_of = behind(TrustedProxies.of(self.config), connection_of)
+        port = int(self.config.listen.rpartition(":")[2])
+        sockets = RelayedSockets(self._relay.transport_of) if self._relay else DirectSockets(port)
+        clients = GrpcConnections(services.connections, sockets, origin_of, self.clock.wall_ms)
+        self._tasks.start(clients.run(), name="gRPC connections")
+        services.take_turns(self._turns)
+        handlers = services.handlers(origin_of, clients.client_of)
+        server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
+        self.health.add_to(server)
+        await self._serve(server)
+
+    def _server_parts(self, broker: Broker, services: Services) -> ServerParts:
+        return ServerParts(
+            config=self.config,
+            version=version("quorumq-server"),
+            api=services.api,
+            counters=self.counters,
+            registry=services.connections,
+            cluster_id=lambda: self._grpc_adapter.cluster_id,
+            wall_ms=broker.cluster.time.now_ms,
+            random_bytes=secrets.token_bytes,
+            on_failure=self._task_failed,
+            certificate_expires_at_ms=self._certificate_expires_at_ms,
+            turns=self._turns,
+        )
+
+    def _certificate_expires_at_ms(self) -> int | None:
+        if self._tls is None:
+            return None
+        return int(self._tls.material.certificate.not_valid_after_utc.timestamp() * 1000)
+
+    async def _show_metrics(
+        self, broker: Broker, folder: DataFolder, watch: DiskWatch, services: Services
+    ) -> None:
+        sources = self._sources = Sources(
+            node_id=self.config.machine_id,
+            cluster=broker.cluster,
+            catalog=broker.catalog,
+            counters=self.counters,
+            engine=folder.engine,
+            replicas=broker.replicas.all,
+            is_ready=lambda: self.health.is_ready,
+            disk_full=lambda: watch.full,
+            inflight_bytes=lambda: services.inflight_bytes,
+            held_requests=lambda: services.held_requests,
+            tls=self._tls,
+            set_aside_bytes=lambda: sum(one.size_bytes for one in watch.set_aside),
+        )
+        if self._is_worker or not self.config.metrics_listen:
+            return
+        self._metrics = MetricsServer(sources, self._tls)
+        try:
+            await self._metrics.start(self.config.metrics_listen)
+        except OSError as error:
+            raise startup.listen_failure(
+                "metrics_listen", self.config.metrics_listen, error
+            ) from error
+
+    async def metric_families(self) -> list[Metric]:
+        """Returns the metrics of this process, or none while its database is closed."""
+        if self._sources is None:
+            return []
+        registry = await read_metrics(self._sources)
+        return [] if self._sources is None else list(registry.collect())
+
+    async def stop(self) -> None:
+        """Hand over, end calls, close the disk. Safe after a failure and after half a start."""
+        grace_s = 0.0 if self.failure.done() else self.config.grace_ms / 1000
+        if self.services is not None and self.broker is not None:
+            await self.health.drain(delay_s=self.config.shutdown_delay_ms / 1000 if grace_s else 0)
+            self.services.start_draining()
+            self._listeners.start_draining()
+            self.broker.cluster.start_draining()
+            await self.broker.hand_over_leaderships(within_s=grace_s)
+            await self._listeners.stop_serving(grace_s=min(grace_s, _SERVER_GRACE_S))
+            await self.services.stop(grace_s=min(grace_s, _SERVER_GRACE_S))
+            await self._grpc_adapter.fall_quiet(within_s=min(grace_s, _SERVER_GRACE_S))
+            await self._close_client_port(_SERVER_GRACE_S if grace_s else 0.0)
+        await self._listeners.close(grace_s=min(grace_s, _SERVER_GRACE_S))
+        await self._tasks.cancel_and_wait()
+        if self._spill is not None:
+            await self._spill.close()
+        self._sources = None
+        if self._metrics is not None:
+            await self._metrics.close()
+        if self.broker is not None:
+            await self.broker.stop(grace_s=grace_s)
+            await self.transport.close()
+        if self.peer_server is not None:
+            await self.peer_server.close()
+        if self.folder is not None:
+            self.folder.close()
+
+    async def _close_client_port(self, grace_s: float) -> None:
+        if self._relay is not None:
+            self._relay.stop_listening()
+        if self._server is not None:
+            await self._server.stop(grace_s or None)
+        if self._relay is not None:
+            await self._relay.close(grace_s=grace_s)
+        if self._grpc_socket is not None:
+            self._grpc_socket.close()
+            self._grpc_socket = None
+
+    async def _serve(self, server: grpc.aio.Server) -> None:
+        for setting in ("listen", "worker_listen"):
+            if endpoint := getattr(self.config, setting):
+                try:
+                    await self._listen_to_clients(server, endpoint)
+                except OSError as error:
+                    raise startup.listen_failure(setting, endpoint, error) from error
+        await server.start()
+        self._server = server
+
+    async def _listen_to_clients(self, server: grpc.aio.Server, endpoint: str) -> None:
+        if self._relay is None:
+            await bind(server, endpoint)
+            return
+        self._grpc_socket = self._grpc_socket or PrivateSocket(server, self.config.data_dir)
+        await self._relay.listen(endpoint, self._grpc_socket.path, is_shared=self._is_worker)
+
+    def _frame_damaged(self) -> None:
+        self.counters.damaged_frames += 1
+
+    def _task_failed(self, name: str, error: BaseException) -> None:
+        logger.critical("task %s failed: %r", name, error, exc_info=error)
+        self._failed(error)
+
+    def _failed(self, error: BaseException) -> None:
+        if not self.failure.done():
+            self.failure.set_result(error)
+
+
+async def _listen_to_peers(peer_server: PeerServer, endpoint: str) -> None:
+    try:
+        await peer_server.listen(endpoint)
+    except OSError as error:
+        raise startup.listen_failure("peer_listen", endpoint, error) from error
+
+
+async def run(config: NodeConfig, supervision: Supervision | None = None) -> int:
+    """Serves until a signal or a failure, and returns the exit code. Raises StartupError.
+
+    A second signal ends the process at once; for a worker, the supervisor does that. A node that
+    finds its data corrupt quarantines it and restarts as a new incarnation, so that it never votes
+    with less than it acknowledged. It restarts again if it has to salvage that data.
+    """
+    loop = asyncio.get_running_loop()
+    signalled = asyncio.Event()
+
+    def on_signal() -> None:
+        if signalled.is_set() and supervision is None:
+            raise SystemExit(startup.EXIT_FAILED)
+        signalled.set()
+
+    loop.add_signal_handler(signal.SIGTERM, on_signal)
+    if supervision is None:
+        loop.add_signal_handler(signal.SIGINT, on_signal)
+    attach = supervision.attach if supervision else lambda _: None
+    for warning in () if config.worker else exposure_warnings(config):
+        logger.warning("%s", warning)
+    while True:
+        node = Node(config, supervision)
+        attach(node)
+        error = await _run_until(node, signalled)
+        attach(None)
+        if (change := _change_before_restart(node, error)) is None:
+            break
+        del node, error  # with the engine's files, which whoever still reads them keeps locked
+        gc.unfreeze()
+        gc.collect()
+        with contextlib.closing(_open_folder(config, supervision)) as folder:
+            change(folder)
+    if error is None:
+        return startup.EXIT_OK
+    raise stopped_by(error, config)
+
+
+def _change_before_restart(
+    node: Node, error: BaseException | None
+) -> Callable[[DataFolder], None] | None:
+    """Returns what to do to the data folder, or None if the node must not restart."""
+    reason = str(error)
+    if isinstance(error, MistakenFounding) and error.is_unused:
+        return partial(DataFolder.set_aside, reason=reason, rejoins=error.claimed_by)
+    # The cluster may have accepted the empty node just when it turned to its salvaged data.
+    was_replaced = isinstance(error, NotAMember) and node.broker and node.broker.cluster.is_salvaged
+    if isinstance(error, _DATA_LOST) or was_replaced:
+        return partial(DataFolder.set_aside, reason=reason)
+    if isinstance(error, salvage.Prepared):
+        return error.install
+    return (lambda _: None) if isinstance(error, ControllerReplaced) else None
+
+
+def stopped_by(error: BaseException, config: NodeConfig) -> startup.StartupError:
+    """What a node that had to stop ends with. A supervisor starts it again after a bug, and leaves
+    it alone after a disk that failed."""
+    if isinstance(error, NotAMember):
+        return startup.WrongDataFolder(
+            f"{config.data_dir}: {error}; to join as a new node, start with an empty folder"
+        )
+    if isinstance(error, UnknownMachineVersion | NewerMachineVersion):
+        return startup.WrongVersion(f"{error}; start the version of quorumq that the others run")
+    if isinstance(error, StorageError | OSError):
+        return startup.StorageFailed(f"stopped after a failure of the disk: {error}")
+    return startup.StartupError(f"stopped after a failure: {error!r}")
+
+
+async def _run_until(node: Node, signalled: asyncio.Event) -> BaseException | None:
+    """The failure that ended it, None for the signal."""
+    gc.collect()  # 40 ms, before anybody waits for them: also what a node before this one left
+    collector.spare()
+    async with TaskGroup("run") as tasks:
+        waiting = tasks.start(signalled.wait(), name="signal")
+        starting = tasks.start(node.start(), name="start")
+        ends: list[asyncio.Future[Any]] = [waiting, node.failure]
+        try:
+            await asyncio.wait([starting, *ends], return_when=asyncio.FIRST_COMPLETED)
+            if starting.done() and not starting.exception():
+                collector.spare()
+                collapsing = tasks.start(huge_pages.collapse_when_busy(), name="huge pages")
+                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+                collapsing.cancel()
+            starting.cancel()
+        finally:
+            error = node.failure.result() if node.failure.done() else None
+            refused = starting.done() and not starting.cancelled() and starting.exception()
+            logger.info("stopping: %s", error or refused or "asked to")
+            await node.stop()
+        tasks.cancel()
+    return error
+
+
+def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions:
+    return ServiceOptions(
+        produce=ProduceLimits(
+            node_bytes_max=config.inflight_bytes_max,
+            connection_bytes_max=config.connection_inflight_bytes_max,
+            connection_requests_max=config.connection_inflight_requests_max,
+        ),
+        queue_bytes_max=config.uncommitted_bytes_max,
+        read_streams_max=config.read_streams_max,
+        read_inflight_bytes_max=config.read_inflight_bytes_max,
+        limits={name: getattr(config, name) for name in _SHOWN_LIMITS}
+        | {"connections_max": connections_max},
+        security=SecurityOptions.of(config),
+        protocol_endpoints=config.protocol_endpoints,
+    )
+
+
+def _announcement(config: NodeConfig, incarnation: str, *, is_retiring: bool) -> c.Announcement:
+    has_own_port = config.worker_listen and not is_retiring
+    return c.Announcement(
+        node_id=config.node_id,
+        incarnation=incarnation,
+        peer_endpoint=config.peer_advertise,
+        advertised=config.worker_advertise if has_own_port else config.advertise,
+        zone=config.zone,
+        software_version=version("quorumq-server"),
+        format_max=FORMAT_VERSION,
+        feature_level_max=FEATURE_LEVEL,
+        parent_id=config.machine_id if config.worker else 0,
+        is_retiring=is_retiring,
+    )
+
+
+def broker_options(config: NodeConfig) -> BrokerOptions:
+    return BrokerOptions(
+        raft=RaftOptions(
+            election_ticks=config.election_ticks,
+            heartbeat_ticks=config.heartbeat_ticks,
+            quiesce_ticks=config.quiesce_ticks,
+            uncommitted_bytes_max=config.uncommitted_bytes_max,
+        ),
+        host=HostOptions(
+            tick_ms=config.tick_ms,
+            beat_ticks=config.heartbeat_ticks,
+            peer_silence_ticks=config.election_ticks,
+            dead_after_ms=config.dead_after_ms,
+            founding_wait_ms=config.founding_wait_ms,
+            clock_jump_grace_ms=config.clock_jump_grace_ms,
+            checkpoint_entries_max=config.checkpoint_entries_max,
+            checkpoint_bytes_max=config.checkpoint_bytes_max,
+            replay_entries_max=config.replay_entries_max,
+            tail_bytes_max=config.tail_bytes_max,
+            catch_ups_max=config.catch_ups_max,
+            room_bytes_min=max(config.disk_free_bytes_min // 2, 2 * ROOM_TO_OPEN_BYTES),
+        ),
+        # Room is looked for before appends have to be refused.
+        reclaim=ReclaimOptions(disk_free_bytes_min=config.disk_free_bytes_min),
+        tail_budget_bytes=config.tail_budget_bytes,
+        clock_skew_ms_max=config.clock_skew_ms_max,
+        retention_interval_ms=config.retention_interval_ms,
+    )
+
+
+def _warn_of_hosts(config: NodeConfig, tls: TlsTerminator) -> None:
+    for warning in host_warnings(config, hosts_of(tls.material.certificate)):
+        logger.warning("%s", warning)
+
+
+def _name_from_catalog(config: NodeConfig, broker: Broker) -> None:
+    """Lets logs and errors name partitions and workers instead of their internal ids."""
+    logs.name_groups(broker.catalog.place_of)
+    own = {config.node_id: config.machine_id}  # The catalog lacks a worker until it has joined.
+    worker_names.resolve_with(lambda one: own.get(one) or broker.catalog.machine_of(one))
+
+
+def _open_folder(config: NodeConfig, supervision: Supervision | None) -> DataFolder:
+    return DataFolder.open(
+        config.data_dir,
+        node_id=config.node_id,
+        lock=supervision.lock if supervision and not config.worker else None,
+        limits=FolderLimits(
+            disk_free_bytes_min=config.disk_free_bytes_min,
+            ballast_bytes=config.disk_ballast_bytes,
+        ),
+        settings=EngineSettings(
+            write_buffer_bytes=config.write_buffer_bytes,
+            block_cache_bytes=config.block_cache_bytes,
+        ),
+    )

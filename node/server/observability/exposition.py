@@ -1,0 +1,388 @@
+"""Prometheus metrics of a node, and the pages of its monitoring port.
+
+    GET /metrics   all of them, read from the parts of the node at this moment
+    GET /healthz   200 while the process answers
+    GET /readyz    200 while it follows a controller's leader and holds no drain, else 503
+
+The number of time series is bounded, see replica_metrics.py and subscription_metrics.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, fields
+from importlib.metadata import version
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+
+from cluster.api import Cluster
+from node.base.counters import Histogram, NodeCounters, ScheduleGauges
+from node.base.tls.terminator import TlsTerminator
+from node.protocols.http.monitoring import MonitoringPort, node_page
+from node.server.observability.replica_metrics import gauge, replica_metrics
+from node.server.observability.tls_metrics import tls_metrics
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.replication import fragile_topics
+from node.store.replica.local import LocalReplica
+from node.store.storage.engine import RocksEngine
+from quorumq.v1 import errors_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """The parts that are read; `is_ready` is what /readyz says."""
+
+    node_id: int  # A worker has a different id as a member of the cluster.
+    cluster: Cluster
+    catalog: TopicCatalog
+    counters: NodeCounters
+    engine: RocksEngine
+    replicas: Callable[[], Iterable[LocalReplica]]
+    is_ready: Callable[[], bool]
+    disk_full: Callable[[], bool]
+    inflight_bytes: Callable[[], int]
+    held_requests: Callable[[], int]
+    tls: TlsTerminator | None = None
+    set_aside_bytes: Callable[[], int] = lambda: 0
+
+
+class NodeCollector(Collector):
+    """`of_replicas`: what `replica_metrics` gave just now."""
+
+    def __init__(self, sources: Sources, of_replicas: Iterable[Metric]) -> None:
+        self._sources = sources
+        self._of_replicas = of_replicas
+
+    def describe(self) -> Iterable[Metric]:
+        return ()  # nothing is read before somebody asks
+
+    def collect(self) -> Iterator[Metric]:
+        yield from self._node()
+        yield from _requests(self._sources.counters)
+        yield from _http_requests(self._sources.counters)
+        yield from _protocols(self._sources.counters)
+        yield from _schedules(self._sources.counters.schedules)
+        yield gauge(
+            "inflight_bytes",
+            "Bytes that this node took from producers and has not answered yet.",
+            self._sources.inflight_bytes(),
+        )
+        yield gauge(
+            "waiting_requests",
+            "Requests that wait on this node for a leader or for room.",
+            self._sources.held_requests(),
+        )
+        yield from self._of_replicas
+        yield from self._disk()
+        if self._sources.tls is not None:
+            yield from tls_metrics(self._sources.tls)
+
+    def _node(self) -> Iterator[Metric]:
+        sources, cluster = self._sources, self._sources.cluster
+        info = GaugeMetricFamily(
+            "quorumq_node_info",
+            "This node's id and version. The value is always 1.",
+            labels=["node_id", "version"],
+        )
+        info.add_metric([str(sources.node_id), version("quorumq-server")], 1)
+        yield info
+        yield gauge(
+            "ready",
+            "1 while this node follows the controller's leader and is not stopping, else 0.",
+            sources.is_ready(),
+        )
+        gaps = sources.counters.loop_gap_seconds
+        yield _histogram(
+            "loop_gap_seconds", "Time that everything on this node waited for its event loop.", gaps
+        )
+        yield gauge(
+            "loop_gap_max_seconds",
+            "Longest time that this node waited for its event loop since it started.",
+            gaps.max,
+        )
+        yield gauge(
+            "loop_busy_max_seconds",
+            "The same, less what the event loop waited for a processor that others used.",
+            sources.counters.loop_busy_max_seconds,
+        )
+        alive = GaugeMetricFamily(
+            "quorumq_peer_alive",
+            "1 while this node hears from the other node, else 0.",
+            labels=["peer_id"],
+        )
+        for node_id, members in _other_nodes(sources).items():
+            alive.add_metric([str(node_id)], any(map(cluster.is_alive, members)))
+        yield alive
+        yield from _membership(sources)
+        yield gauge(
+            "clock_skew_seconds",
+            "This node's wall clock minus the median of all nodes' clocks.",
+            cluster.clock_ahead_ms() / 1000,
+        )
+        yield gauge(
+            "clock_jump_seconds",
+            "How far the clocks of most nodes have jumped, until the cluster has accepted that.",
+            cluster.time.jump_ms / 1000,
+        )
+
+    def _disk(self) -> Iterator[Metric]:
+        engine = self._sources.engine
+        for name, meaning, value in (
+            (
+                "disk_free_bytes",
+                "Free room on the disk that holds the data folder.",
+                engine.disk_free_bytes(),
+            ),
+            (
+                "disk_full",
+                "1 while this node refuses records because its disk has too little room, else 0.",
+                self._sources.disk_full(),
+            ),
+            (
+                "set_aside_bytes",
+                "Size of the damaged data that this node has set aside.",
+                self._sources.set_aside_bytes(),
+            ),
+            (
+                "storage_pressure_ratio",
+                "How near RocksDB is to stalling writes. From 1 on this node takes no records.",
+                engine.pressure,
+            ),
+            (
+                "flush_running_seconds",
+                "Age of the flush that is under way, 0 while there is none.",
+                engine.flush_running_s(),
+            ),
+            (
+                "flush_max_seconds",
+                "Longest flush to the disk since this node started.",
+                engine.flushes.seconds.max,
+            ),
+        ):
+            yield gauge(name, meaning, value)
+        yield _histogram(
+            "flush_seconds",
+            "Time that flushes of the write-ahead log to the disk took.",
+            engine.flushes.seconds,
+        )
+        for name, meaning, figure in _ROCKSDB:
+            yield gauge(f"rocksdb_{name}", meaning, engine.figure(figure))
+
+
+# Name, meaning, and RocksDB's own name.
+_ROCKSDB = (
+    ("memtable_bytes", "Memory that RocksDB's memtables take.", "cur-size-all-mem-tables"),
+    (
+        "immutable_memtables",
+        "Full memtables of RocksDB that wait to be written to a file.",
+        "num-immutable-mem-table",
+    ),
+    ("level0_files", "Table files of RocksDB that wait to be merged.", "num-files-at-level0"),
+    (
+        "pending_compaction_bytes",
+        "Bytes that RocksDB still has to rewrite, as it estimates.",
+        "estimate-pending-compaction-bytes",
+    ),
+    ("table_file_bytes", "Size of RocksDB's table files.", "total-sst-files-size"),
+    ("blob_file_bytes", "Size of RocksDB's blob files.", "total-blob-file-size"),
+    (
+        "blob_garbage_bytes",
+        "Bytes in RocksDB's blob files that belong to deleted entries.",
+        "live-blob-file-garbage-size",
+    ),
+    ("block_cache_bytes", "Memory that RocksDB's block cache takes.", "block-cache-usage"),
+)
+
+
+def _other_nodes(sources: Sources) -> dict[int, list[int]]:
+    """Returns the member ids of each other node's workers."""
+    nodes: dict[int, list[int]] = {}
+    for member_id in sources.cluster.peers:
+        node_id = sources.catalog.machine_of(member_id)
+        if node_id != sources.node_id:
+            nodes.setdefault(node_id, []).append(member_id)
+    return nodes
+
+
+def _membership(sources: Sources) -> Iterator[Metric]:
+    foreign = GaugeMetricFamily(
+        "quorumq_peer_foreign",
+        "1 while a node of another cluster answers at the other node's address, else 0.",
+        labels=["peer_id"],
+    )
+    for node_id, members in _other_nodes(sources).items():
+        occupants = map(sources.cluster.occupant, members)
+        foreign.add_metric([str(node_id)], any(one and one.has_cluster for one in occupants))
+    yield foreign
+    yield gauge(
+        "fragile_topics",
+        "Topics with fewer than three replicas, in a cluster of more than one node.",
+        len(fragile_topics(sources.catalog)),
+    )
+
+
+def _requests(counters: NodeCounters) -> Iterator[Metric]:
+    for counter in fields(counters):
+        if meaning := counter.metadata.get("meaning"):
+            value = getattr(counters, counter.name)
+            yield CounterMetricFamily(f"quorumq_{counter.name}", meaning, value=value)
+    yield gauge("calls", "Calls and streams that are open on this node.", counters.calls_now)
+    yield gauge(
+        "read_streams", "Read streams that are open on this node.", counters.read_streams_now
+    )
+    yield gauge(
+        "consumers", "Consumers that have a stream to this node.", counters.consume_streams_now
+    )
+    yield gauge("transient_queues", "Exclusive queues on this node.", counters.transient_queues_now)
+    yield gauge(
+        "transient_bytes",
+        "Memory that the messages of exclusive queues and reply mailboxes take on this node.",
+        counters.transient_bytes_now,
+    )
+    yield gauge(
+        "transient_spilled_bytes",
+        "Disk space that is charged to exclusive queues and reply mailboxes on this node.",
+        counters.transient_spilled_bytes_now,
+    )
+    errors = CounterMetricFamily(
+        "quorumq_errors", "Errors that this node answered, by their reason.", labels=["reason"]
+    )
+    for name in errors_pb2.Reason.DESCRIPTOR.values_by_name:
+        # Also those that there were none of: `increase` misses the first one of a new series.
+        reason = name.removeprefix("REASON_")
+        errors.add_metric([reason], counters.errors.get(reason, 0))
+    yield errors
+    refused = CounterMetricFamily(
+        "quorumq_refused_copies",
+        "Copies that exchanges on this node routed to a queue and that the queue refused.",
+        labels=["queue", "reason"],
+    )
+    for labels, count in counters.refused_copies.items():
+        refused.add_metric(labels, count)
+    yield refused
+    aborted = CounterMetricFamily(
+        "quorumq_transactions_aborted",
+        "Transactions that coordinators on this node aborted, by the reason.",
+        labels=["reason"],
+    )
+    for reason, count in counters.aborted_transactions.items():
+        aborted.add_metric([reason], count)
+    yield aborted
+    yield _histogram(
+        "produce_seconds",
+        "Time from the arrival of a batch at its leader to the answer.",
+        counters.produce_seconds,
+    )
+    yield _histogram(
+        "delivery_seconds",
+        "Time from the append of records to their first delivery by a leader on this node.",
+        counters.delivery_seconds,
+    )
+
+
+def _schedules(gauges: ScheduleGauges) -> Iterator[Metric]:
+    where = "Only the controller's leader reports it."
+    yield gauge("schedules", f"Number of unfinished schedules. {where}", gauges.count)
+    yield gauge(
+        "schedules_blocked",
+        f"Number of schedules whose next occurrence was refused. {where}",
+        gauges.blocked,
+    )
+    yield gauge(
+        "schedule_overdue_seconds",
+        f"Time since the oldest unpublished occurrence was due. {where}",
+        gauges.overdue_ms / 1000,
+    )
+
+
+def _http_requests(counters: NodeCounters) -> Iterator[Metric]:
+    requests = CounterMetricFamily(
+        "quorumq_http_requests",
+        "Requests that this node answered on its HTTP port, by operation and status.",
+        labels=["operation", "status"],
+    )
+    for (operation, status), count in counters.http_requests.items():
+        requests.add_metric([operation, str(status)], count)
+    yield requests
+    yield _histogram(
+        "http_request_seconds",
+        "Time from the head of an HTTP request to the start of its response, except for pulls.",
+        counters.http_request_seconds,
+    )
+    yield gauge(
+        "http_connections",
+        "Connections that are open on this node's HTTP port.",
+        counters.http_connections_now,
+    )
+
+
+def _protocols(counters: NodeCounters) -> Iterator[Metric]:
+    connections = GaugeMetricFamily(
+        "quorumq_protocol_connections",
+        "Connections that are open on a protocol listener of this node.",
+        labels=["protocol"],
+    )
+    requests = CounterMetricFamily(
+        "quorumq_protocol_requests",
+        "Requests that a protocol listener of this node answered, by operation.",
+        labels=["protocol", "operation"],
+    )
+    errors = CounterMetricFamily(
+        "quorumq_protocol_errors",
+        "Requests that failed on a protocol listener of this node, by the protocol's error code.",
+        labels=["protocol", "code"],
+    )
+    for protocol, counted in counters.protocols.items():
+        connections.add_metric([protocol], counted.connections)
+        for operation, count in counted.requests.items():
+            requests.add_metric([protocol, operation], count)
+        for code, count in counted.errors.items():
+            errors.add_metric([protocol, code], count)
+    yield from (connections, requests, errors)
+
+
+def _histogram(name: str, meaning: str, histogram: Histogram) -> Metric:
+    cumulative, buckets = 0, list[tuple[str, float]]()
+    for bound, count in zip((*histogram.bounds, "+Inf"), histogram.counts, strict=True):
+        cumulative += count
+        buckets.append((str(bound), cumulative))
+    return HistogramMetricFamily(
+        f"quorumq_{name}", meaning, buckets=buckets, sum_value=histogram.sum
+    )
+
+
+class MetricsServer:
+    """Provides the pages of the monitoring port."""
+
+    def __init__(self, sources: Sources, tls: TlsTerminator | None = None) -> None:
+        self._sources = sources
+        self._port = MonitoringPort(self._page, None if tls is None else tls.accept_http)
+
+    async def start(self, endpoint: str) -> None:
+        """`host:port`. Raises OSError when it cannot listen there."""
+        await self._port.start(endpoint)
+
+    async def close(self) -> None:
+        await self._port.close()
+
+    async def _page(self, path: str) -> tuple[int, bytes]:
+        return await node_page(path, lambda: self._sources.is_ready(), self._metrics)
+
+    async def _metrics(self) -> bytes:
+        return generate_latest(await read_metrics(self._sources))
+
+
+async def read_metrics(sources: Sources) -> CollectorRegistry:
+    """Returns the metrics of this process. They must be collected at once."""
+    of_replicas = await replica_metrics(sources.cluster, sources.catalog, sources.replicas())
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(NodeCollector(sources, of_replicas))
+    ProcessCollector(registry=registry)  # process_cpu_seconds_total and the like
+    return registry

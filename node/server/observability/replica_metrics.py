@@ -1,0 +1,250 @@
+"""Metrics that are read from the replicas on a node: of its Raft groups, topics, subscriptions and
+partitions.
+
+The number of time series is bounded: figures are per topic, for at most TOPICS_SHOWN_MAX topics
+(the rest are summed as topic="(others)"), and per partition only while this node holds at most
+PARTITIONS_SHOWN_MAX of them.
+
+A node may have thousands of replicas, and a look at all of them takes a fifth of a second. So it
+looks at a few at a time, and everything else goes on in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from cluster.api import Cluster, Group
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.interfaces import CorruptRow
+from node.server.observability.subscription_metrics import OTHERS, SubscriptionSums
+from node.server.observability.transaction_metrics import TransactionSums
+from node.store.metadata.catalog import TopicCatalog
+from node.store.replica.local import LocalReplica
+
+TOPICS_SHOWN_MAX = 200
+PARTITIONS_SHOWN_MAX = 256
+_AT_A_TIME = 200  # replicas and subscriptions: 3 to 6 ms
+_LOOKED_UP_AT_A_TIME = 5_000  # the same
+
+Lags = tuple[int, int]  # entries of a replica: not committed, committed and not applied
+
+
+async def replica_metrics(
+    cluster: Cluster, catalog: TopicCatalog, replicas: Iterable[LocalReplica]
+) -> list[Metric]:
+    """What they are at about this moment. Deliveries that queues counted are added to the node's
+    counters, too."""
+    held = list(replicas)
+    controller = next((g for g in cluster.groups() if g.group_id == CONTROLLER_GROUP_ID), None)
+    groups, topics = _GroupSums(controller), _TopicSums(cluster, catalog)
+    subscriptions, transactions = SubscriptionSums(catalog), TransactionSums()
+    looked_at = 0
+    for local in held:
+        local.store.count_deliveries()
+        lags = _lags(local.group)
+        groups.add(local.group, lags)
+        groups.add_version(local, in_force=cluster.catalog.counters.machine_version)
+        topics.add(local, lags)
+        looked_at += 1 + subscriptions.add(local) + transactions.add(local, _name(catalog, local))
+        if looked_at >= _AT_A_TIME:
+            looked_at = 0
+            await asyncio.sleep(0)
+    families = [*groups.families(), *topics.families(), *subscriptions.families()]
+    families += transactions.families()
+    families.append(await _leaderless(cluster, catalog))
+    if len(held) <= PARTITIONS_SHOWN_MAX:
+        families += _partitions(catalog, held)
+    return families
+
+
+async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Metric:
+    """Of the whole cluster, whoever holds the replicas: a partition without leader is in no sum of
+    what is led. All nodes name the same topics, so that what they see can be compared."""
+    counts: dict[int, int] = {}
+    for number, group in enumerate(catalog.groups(), start=1):
+        is_leaderless = cluster.leader_of(group.group_id) is None
+        counts[group.owner] = counts.get(group.owner, 0) + is_leaderless
+        if number % _LOOKED_UP_AT_A_TIME == 0:
+            await asyncio.sleep(0)
+    sums: dict[str, int] = {}
+    for topic_number in sorted(counts):
+        topic = catalog.topic(topic_number)
+        if topic is not None:  # else the controller's group, or deleted meanwhile
+            name = topic.name if len(sums) < TOPICS_SHOWN_MAX else OTHERS
+            sums[name] = sums.get(name, 0) + counts[topic_number]
+    family = GaugeMetricFamily(
+        "quorumq_topic_leaderless_partitions",
+        "Partitions of the topic, on any node, of which this node knows no leader.",
+        labels=["topic"],
+    )
+    for name, count in sums.items():
+        family.add_metric([name], count)
+    return family
+
+
+class _GroupSums:
+    """Of the controller, if it has a replica here, and all groups that are added."""
+
+    FIGURES = (
+        ("replicas", "Replicas on this node, the controller's included."),
+        ("leaders", "Raft groups that this node leads."),
+        ("failed_replicas", "Replicas on this node that stopped after an error."),
+        (
+            "raft_terms",
+            "Raft terms of all replicas on this node, added up. Each election raises it.",
+        ),
+        (
+            "awake_groups",
+            "Raft groups on this node that were used lately, so that their clocks run.",
+        ),
+    )
+
+    def __init__(self, controller: Group | None) -> None:
+        self._sums = [0] * len(self.FIGURES)
+        self._outdated = self._commit_lag_max = self._apply_lag_max = 0
+        self._controller = controller
+        if controller is not None:
+            self.add(controller, _lags(controller))
+
+    def add(self, group: Group, lags: Lags) -> None:
+        leads, failed = group.is_leader, group.failure is not None
+        _add(self._sums, (1, leads, failed, group.term, not group.is_quiesced))
+        self._commit_lag_max = max(self._commit_lag_max, lags[0])
+        self._apply_lag_max = max(self._apply_lag_max, lags[1])
+
+    def add_version(self, local: LocalReplica, *, in_force: int) -> None:
+        self._outdated += local.store.machine.machine_version < in_force
+
+    def families(self) -> Iterator[Metric]:
+        for (name, meaning), value in zip(self.FIGURES, self._sums, strict=True):
+            yield gauge(name, meaning, value)
+        yield gauge(
+            "outdated_replicas",
+            "Replicas on this node that still follow the rules from before an upgrade.",
+            self._outdated,
+        )
+        yield gauge(
+            "commit_lag_max_entries",
+            "Log entries not committed yet, of the replica on this node that has most of them.",
+            self._commit_lag_max,
+        )
+        yield gauge(
+            "apply_lag_max_entries",
+            "Committed entries not applied yet, of the replica on this node that has most.",
+            self._apply_lag_max,
+        )
+        if self._controller is not None:
+            yield gauge("controller_term", "Raft term of the controller.", self._controller.term)
+            yield gauge(
+                "controller_leader",
+                "1 while this node leads the controller, else 0.",
+                self._controller.is_leader,
+            )
+
+
+class _TopicSums:
+    """Sums by topic over the replicas here; offsets and bytes only where they are led, so that
+    summing over nodes counts each partition once."""
+
+    FIGURES = (
+        ("topic_replicas", "Replicas of the topic on this node."),
+        ("topic_leaders", "Partitions of the topic that this node leads."),
+        (
+            "topic_under_replicated_partitions",
+            "Partitions of the topic that this node leads and that lack a replica: it is dead,"
+            " cannot be reached, or stays behind.",
+        ),
+        (
+            "topic_backlog_records",
+            "Records stored in the partitions of the topic that this node leads.",
+        ),
+        (
+            "topic_backlog_bytes",
+            "Bytes stored in the partitions of the topic that this node leads.",
+        ),
+        (
+            "topic_commit_lag_entries",
+            "Log entries of the topic on this node that are not committed yet.",
+        ),
+        (
+            "topic_apply_lag_entries",
+            "Committed entries of the topic that this node has not applied yet.",
+        ),
+        (
+            "topic_producers",
+            "Producers known in the partitions of the topic that this node leads.",
+        ),
+    )
+
+    def __init__(self, cluster: Cluster, catalog: TopicCatalog) -> None:
+        self._cluster = cluster
+        self._catalog = catalog
+        self._sums: dict[str, list[int]] = {}
+
+    def add(self, local: LocalReplica, lags: Lags) -> None:
+        name = _name(self._catalog, local)
+        if name not in self._sums and len(self._sums) >= TOPICS_SHOWN_MAX:
+            name = OTHERS
+        sums = self._sums.setdefault(name, [0] * len(self.FIGURES))
+        group, machine = local.group, local.store.machine
+        _add(sums, (1, 0, 0, 0, 0, *lags))
+        if group.is_leader:
+            records, size = machine.count_records(), _backlog_bytes(local)
+            _add(sums, (0, 1, self._is_short(local), records, size, 0, 0, machine.producers.count))
+
+    def _is_short(self, local: LocalReplica) -> bool:
+        topic = self._catalog.topic(local.topic)
+        at_work = self._cluster.replicas_at_work(local.group)
+        return topic is not None and at_work < topic.replication_factor
+
+    def families(self) -> Iterator[Metric]:
+        for i, (name, meaning) in enumerate(self.FIGURES):
+            family = GaugeMetricFamily(f"quorumq_{name}", meaning, labels=["topic"])
+            for topic, sums in self._sums.items():
+                family.add_metric([topic], sums[i])
+            yield family
+
+
+def _partitions(catalog: TopicCatalog, replicas: Sequence[LocalReplica]) -> Iterator[Metric]:
+    labels = ["topic", "partition"]
+    term = GaugeMetricFamily("quorumq_partition_term", "Raft term of the partition.", labels=labels)
+    leads = GaugeMetricFamily(
+        "quorumq_partition_leader",
+        "1 while this node leads the partition, else 0.",
+        labels=labels,
+    )
+    for local in replicas:
+        names = [_name(catalog, local), str(local.partition)]
+        term.add_metric(names, local.group.term)
+        leads.add_metric(names, local.group.is_leader)
+    yield term
+    yield leads
+
+
+def gauge(name: str, meaning: str, value: float) -> Metric:
+    return GaugeMetricFamily(f"quorumq_{name}", meaning, value=value)
+
+
+def _add(sums: list[int], figures: Iterable[int]) -> None:
+    for i, figure in enumerate(figures):
+        sums[i] += figure
+
+
+def _name(catalog: TopicCatalog, local: LocalReplica) -> str:
+    topic = catalog.topic(local.topic)
+    return topic.name if topic else f"#{local.topic}"
+
+
+def _backlog_bytes(local: LocalReplica) -> int:
+    try:
+        return local.store.stored_bytes()
+    except CorruptRow:
+        return 0  # until it is repaired; the other figures are told all the same
+
+
+def _lags(group: Group) -> Lags:
+    committed = group.commit_index
+    return max(0, group.last_index - committed), max(0, committed - group.applied_index)

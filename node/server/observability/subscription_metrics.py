@@ -1,0 +1,156 @@
+"""What subscriptions have not settled, as metrics.
+
+Figures are of the partitions led here, so that summing over nodes counts each once. At most
+SUBSCRIPTIONS_SHOWN_MAX subscriptions have series of their own, the rest are summed as "(others)". A
+node that leads very many partitions with very many subscriptions shows none: to look at all of them
+would take the processor from everything else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from cluster.interfaces import CorruptRow
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.group_records import group_members
+from node.store.metadata.objects.group_summary import monitored_subscriptions
+from node.store.metadata.topics.model import SubscriptionKind
+from node.store.metadata.topics.subscription_settings import queue_settings
+from node.store.replica.local import LocalReplica
+from node.store.replica.progress import consumers_of, progress_of
+
+SUBSCRIPTIONS_SHOWN_MAX = 200
+PLACES_MAX = 10_000  # of a subscription in a partition
+OTHERS = "(others)"
+
+# Named as in SubscriptionPartition of admin.proto.
+_SUMS = (
+    (
+        "backlog_records",
+        "Records that nobody holds or has settled, in partitions led by this node.",
+    ),
+    (
+        "leased_records",
+        "Records that consumers hold, in partitions led by this node.",
+    ),
+    (
+        "delayed_records",
+        "Records of the backlog that failed or were set aside until a given time.",
+    ),
+    (
+        "dead_lettering_records",
+        "Records that were given up and are not in the dead-letter topic yet.",
+    ),
+    # These totals are gauges because they move to another node with the partition's leadership.
+    (
+        "retention_dropped_records",
+        "Unsettled records that retention has removed, in partitions led by this node.",
+    ),
+    (
+        "ttl_dropped_records",
+        "Records whose TTL has passed, in partitions led by this node.",
+    ),
+    (
+        "attempt_limit_dropped_records",
+        "Records that have reached the attempt limit, in partitions led by this node.",
+    ),
+)
+_CONSUMERS = (
+    "Consumers of the subscription, in the partition led by this node that has most of them; those"
+    " of a stream have a partition each."
+)
+_POLLED = "Is 1 if a partition led by this node has served a pull from the queue within 5 minutes."
+_OLDEST = "Age of the oldest record that is not settled, in partitions led by this node."
+_DELAY = "Message TTL of a queue that has a dead-letter exchange and is led by this node."
+
+Names = tuple[str, str]  # of the topic and the subscription
+
+
+class SubscriptionSums:
+    """Add all replicas, then ask for the `families`."""
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._sums: dict[Names, list[int]] = {}
+        self._consumers: dict[Names, int] = {}
+        self._oldest_ms: dict[Names, int] = {}
+        self._delay_ms: dict[Names, int] = {}
+        self._polled: dict[Names, None] = {}
+        self._places = 0
+
+    def add(self, local: LocalReplica) -> int:
+        """How many subscriptions it has looked at."""
+        topic = self._catalog.topic(local.topic) if local.store.leader_term else None
+        rows = monitored_subscriptions(self._catalog, topic) if topic else ()
+        self._places += len(rows)
+        if topic is None or self._places > PLACES_MAX:
+            return 0
+        for row in rows:
+            try:
+                told = progress_of(local, row.subscription_id)
+            except CorruptRow:
+                continue  # until it is repaired
+            names = (topic.name, row.name)
+            if names not in self._sums and len(self._sums) >= SUBSCRIPTIONS_SHOWN_MAX:
+                names = (OTHERS, OTHERS)
+            elif row.kind is SubscriptionKind.QUEUE:
+                delay_ms = queue_settings(row.settings).delay_ms
+                if delay_ms is not None:
+                    self._delay_ms[names] = delay_ms
+            known = self._sums.setdefault(names, [0] * len(_SUMS))
+            for i, (name, _) in enumerate(_SUMS):
+                known[i] += getattr(told, name)
+            self._oldest_ms[names] = max(self._oldest_ms.get(names, 0), told.oldest_unsettled_ms)
+            if local.is_polled(row.subscription_id):
+                self._polled[names] = None
+            count = _consumers(local, row.subscription_id)
+            if not count and local.partition == 0:
+                count = len(group_members(self._catalog, topic, row)) or count
+            if count is not None:
+                self._consumers[names] = max(self._consumers.get(names, 0), count)
+        return len(rows)
+
+    def families(self) -> Iterator[Metric]:
+        if self._places > PLACES_MAX:
+            # Rather nothing than half of it.
+            self._sums.clear()
+            self._consumers.clear()
+            self._oldest_ms.clear()
+            self._delay_ms.clear()
+            self._polled.clear()
+        labels = ["topic", "subscription"]
+        for i, (name, meaning) in enumerate(_SUMS):
+            family = GaugeMetricFamily(f"quorumq_subscription_{name}", meaning, labels=labels)
+            for names, known in self._sums.items():
+                family.add_metric(names, known[i])
+            yield family
+        name = "quorumq_subscription_oldest_unsettled_seconds"
+        family = GaugeMetricFamily(name, _OLDEST, labels=labels)
+        for names, oldest_ms in self._oldest_ms.items():
+            family.add_metric(names, oldest_ms / 1000)
+        yield family
+        family = GaugeMetricFamily("quorumq_subscription_delay_seconds", _DELAY, labels=labels)
+        for names, delay_ms in self._delay_ms.items():
+            family.add_metric(names, delay_ms / 1000)
+        yield family
+        family = GaugeMetricFamily("quorumq_subscription_polled", _POLLED, labels=labels)
+        for names in self._polled:
+            family.add_metric(names, 1)
+        yield family
+        family = GaugeMetricFamily("quorumq_subscription_consumers", _CONSUMERS, labels=labels)
+        for names, count in self._consumers.items():
+            family.add_metric(names, count)
+        yield family
+
+
+def _consumers(local: LocalReplica, subscription_id: str) -> int | None:
+    """None of a stream that never had any: its readers keep their positions themselves."""
+    machine = local.store.machine
+    if (queue := machine.queues.get(subscription_id)) is not None:
+        return consumers_of(local, queue)
+    position = machine.positions.get(subscription_id)
+    if position is None or not (position.generation or position.mark):
+        return None
+    return int(subscription_id in machine.positions.owners)

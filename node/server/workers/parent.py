@@ -1,0 +1,27 @@
+"""Ties the life of a process to that of the process which started it."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import sys
+
+from node.base.startup import EXIT_FAILED
+
+# A supervisor, or node/local_cluster.py, sets this to its own process id.
+PARENT_VARIABLE = "QUORUMQ_LAUNCHER_PID"
+CHANNEL_VARIABLE = "QUORUMQ_SUPERVISOR_DESCRIPTOR"
+WORKER_MODULE = "node.workers"
+_PR_SET_PDEATHSIG = 1
+
+
+def die_with_parent() -> None:
+    """Asks the kernel to kill this process when the thread that started it ends, if the parent has
+    set PARENT_VARIABLE. Exits if the parent has already died."""
+    parent = os.environ.get(PARENT_VARIABLE)
+    if parent is None:
+        return
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != int(parent):
+        sys.exit(EXIT_FAILED)

@@ -1,0 +1,144 @@
+"""Starts one worker process and follows it to its end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Collection, Sequence
+
+from prometheus_client.core import Metric
+
+from node.base.config import NodeConfig
+from node.base.startup import StartupError
+from node.server.workers.channel import (
+    Assignment,
+    Channel,
+    Failure,
+    Message,
+    MetricsReport,
+    MetricsRequest,
+    Status,
+)
+from node.server.workers.parent import CHANNEL_VARIABLE, PARENT_VARIABLE, WORKER_MODULE
+
+_METRICS_TIMEOUT_S = 4.0
+
+
+def reap_orphans(worker_pids: Collection[int]) -> None:
+    """Collects the ended processes that process 1 of a container inherits, such as the children of
+    a killed worker. It leaves a worker's exit code to `WorkerProcess`."""
+    with contextlib.suppress(ChildProcessError):
+        while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            if ended.si_pid in worker_pids:
+                return
+            os.waitpid(ended.si_pid, 0)
+
+
+class WorkerProcess:
+    """Represents one run of a worker. The process starts at once, and `run` must follow.
+
+    It imports the broker, and then opens nothing until `assign` is called.
+    """
+
+    def __init__(self, config: NodeConfig, *, is_retiring: bool, lock: int) -> None:
+        """Raises OSError if the process cannot be created."""
+        self.status = Status()
+        self.failure: StartupError | None = None
+        # The supervisor counts this up. It is None until the first report.
+        self.silent_ticks: int | None = None
+        self.families: Sequence[Metric] = ()
+        self._channel: Channel | None = None
+        self._is_asked = False
+        self._reported = asyncio.Event()
+        self._end, their_end = socket.socketpair()
+        self._peers, their_peers = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._peers.setblocking(False)
+        self._assignment: Assignment | None = Assignment(
+            config, is_retiring, lock, their_peers.fileno()
+        )
+        with their_end, their_peers:
+            self._process = subprocess.Popen(
+                # The number is only for people and tools that list processes.
+                [sys.executable, "-P", "-m", WORKER_MODULE, str(config.worker)],
+                stdin=subprocess.DEVNULL,
+                # Each worker holds the lock, so the directory is locked until the last has died.
+                pass_fds=(their_end.fileno(), their_peers.fileno(), lock),
+                env={
+                    **os.environ,
+                    "PYTHONPATH": os.pathsep.join(sys.path),
+                    PARENT_VARIABLE: str(os.getpid()),
+                    CHANNEL_VARIABLE: str(their_end.fileno()),
+                },
+            )
+        self.pid = self._process.pid
+
+    async def run(self, on_status: Callable[[], None]) -> int:
+        """Returns the exit code, or -N after signal N. If it is cancelled, it kills the process."""
+        try:
+            self._channel = await Channel.open(self._end)
+            on_status()
+            while (message := await self._channel.receive()) is not None:
+                self._take(message, on_status)
+            self.status = Status()
+            on_status()
+            await self._exited()
+        finally:
+            self.signal(signal.SIGKILL)
+            self._process.wait()
+            self._reported.set()
+            self._peers.close()
+            (self._channel or self._end).close()
+        return self._process.returncode
+
+    def signal(self, number: signal.Signals) -> None:
+        self._process.send_signal(number)
+
+    def assign(self) -> None:
+        """Lets the worker begin. It is idempotent."""
+        if self._channel is not None and self._assignment is not None:
+            self._channel.send(self._assignment)
+            self._assignment = None
+
+    def send(self, message: Message) -> None:
+        if self._channel is not None and self._assignment is None:
+            self._channel.send(message)
+
+    def pass_peer(self, connection: socket.socket) -> None:
+        """Gives the worker a copy of the connection, unless it is not ready or is far behind."""
+        if self.status.accepts_peers:
+            with contextlib.suppress(OSError):
+                socket.send_fds(self._peers, [b"\0"], [connection.fileno()])
+
+    async def refresh_metrics(self) -> None:
+        """Updates `families`. A worker that does not answer in time keeps its previous figures."""
+        if not self.status.accepts_peers:
+            return
+        if not self._is_asked:
+            self._is_asked = True
+            self._reported.clear()
+            self.send(MetricsRequest())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_METRICS_TIMEOUT_S):
+                await self._reported.wait()
+
+    def _take(self, message: Message, on_status: Callable[[], None]) -> None:
+        if isinstance(message, Status):
+            self.silent_ticks = 0
+            if message != self.status:
+                self.status = message
+                on_status()
+        elif isinstance(message, MetricsReport):
+            self.families, self._is_asked = message.families or self.families, False
+            self._reported.set()
+        elif isinstance(message, Failure):
+            self.failure = message.error
+
+    async def _exited(self) -> None:
+        # Container sandboxes and old kernels lack pidfd_open, and uvloop reserves SIGCHLD.
+        while self._process.poll() is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)

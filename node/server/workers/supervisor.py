@@ -1,0 +1,315 @@
+"""Runs the workers of one node: starts them, restarts them, retires them and stops them.
+
+The supervisor stores nothing and is no member of the cluster. It acts on the directories that it
+finds and on the roster that worker 0 reads from the catalog, so it can be killed at any moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from prometheus_client.core import Metric
+
+from cluster import features
+from cluster.tasks import TaskGroup
+from node.base import startup
+from node.base.config import PROTOCOLS, ConfigError, NodeConfig
+from node.protocols.connection.descriptors import raise_open_files_limit
+from node.protocols.http.monitoring import MonitoringPort
+from node.server.tls_setup import load_tls
+from node.server.workers import directories, ports
+from node.server.workers.channel import NodeReadiness, Roster
+from node.server.workers.metrics import combine, cumulative
+from node.server.workers.monitoring import NodePages
+from node.server.workers.process import WorkerProcess, reap_orphans
+from node.server.workers.slot import HUNG_AFTER_TICKS, TICK_S, Slot
+from node.store.storage.folder import lock_folder, read_identity
+from node.store.storage.set_aside import find_set_aside
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_SHARED_PORTS = (
+    "listen",
+    "http_listen",
+    *(f"{name}_listen" for name in PROTOCOLS if name != "kafka"),
+)
+# A removed worker can learn of its removal before worker 0 does.
+_REMOVAL_CONFIRMED_WITHIN_S = 10.0
+
+
+async def supervise(config: NodeConfig) -> int:
+    """Serves until a signal or a fatal error, and returns the exit code. Raises StartupError."""
+    if sys.platform != "linux":
+        raise startup.BadWorkers("workers: more than one worker needs Linux")
+    raise_open_files_limit()
+    async with contextlib.AsyncExitStack() as resources:
+        lock = lock_folder(config.data_dir)
+        resources.callback(os.close, lock)
+        return await Supervisor(config, lock).run(resources)
+
+
+class Supervisor:
+    def __init__(self, config: NodeConfig, lock: int) -> None:
+        self._config = config
+        self._lock = lock
+        self._slots: dict[int, Slot] = {}
+        self._tasks = TaskGroup("supervisor", on_failure=self._task_failed)
+        self._keepers = TaskGroup("workers", on_failure=self._task_failed)
+        self._changed = asyncio.Event()  # This is replaced whenever it has been set.
+        self._ended_counters: list[Metric] = []
+        self._error: startup.StartupError | None = None
+        self._is_stopping = self._is_signalled = False
+        self._is_ready = False
+        self._is_held_back = False  # The cluster's machine version does not admit workers.
+
+    async def run(self, resources: contextlib.AsyncExitStack) -> int:
+        config = self._config
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
+        try:
+            await self._open_ports(resources)
+            await self._on_disk(lambda: directories.finish_deletions(config.data_dir))
+            logger.info("this node runs %d workers", config.workers)
+            for worker in {*range(config.workers), *directories.stored_workers(config.data_dir)}:
+                self._add(worker)
+            self._tasks.start(self._watch(), name="watch")
+            await self._keepers.join()
+        finally:
+            await self._keepers.cancel_and_wait()
+            await self._tasks.cancel_and_wait()
+        if self._error is not None:
+            raise self._error
+        return startup.EXIT_OK
+
+    # --- ports -----------------------------------------------------------------------------------
+
+    async def _open_ports(self, resources: contextlib.AsyncExitStack) -> None:
+        config = self._config
+        tls = load_tls(config)
+        if tls is not None:
+            self._tasks.start(tls.watch_files(), name="TLS files")
+        pages = NodePages(self._slots, lambda: self._is_ready, lambda: self._ended_counters)
+        monitoring = MonitoringPort(pages.page, None if tls is None else tls.accept_http)
+        resources.push_async_callback(monitoring.close)
+        await _bind(config, "metrics_listen", monitoring.start)
+        peer_port = ports.PeerPort(self._deliver_peer, self._tasks)
+        for listener in await _bind(config, "peer_listen", peer_port.listen) or ():
+            resources.enter_context(listener)
+        reserved = [(config, setting) for setting in _SHARED_PORTS]
+        # gRPC sets SO_REUSEPORT on all ports of a server or on none.
+        reserved += [(config.for_worker(k), "worker_listen") for k in range(config.workers)]
+        for owner, setting in reserved:
+            for holder in await _bind(owner, setting, ports.reserve) or ():
+                resources.enter_context(holder)
+
+    def _deliver_peer(self, worker: int, connection: socket.socket) -> None:
+        slot = self._slots.get(worker)
+        if slot is not None and slot.process is not None:
+            slot.process.pass_peer(connection)
+
+    # --- the life of one worker ------------------------------------------------------------------
+
+    def _add(self, worker: int) -> None:
+        try:
+            config = self._config.for_worker(worker)
+        except ConfigError as error:
+            self._stop(startup.BadWorkers(f"worker {worker}: {error}"))
+            return
+        slot = self._slots[worker] = Slot(config, is_retiring=worker >= self._config.workers)
+        if slot.is_retiring:
+            logger.info("worker %d retires; it runs until its replicas have moved", worker)
+        self._keepers.start(self._keep(slot), name=f"worker {worker}")
+
+    async def _keep(self, slot: Slot) -> None:
+        """Runs a worker again and again, until the node stops or the worker has retired."""
+        worker, loop = slot.config.worker, asyncio.get_running_loop()
+        while not self._is_stopping:
+            started_at = loop.time()
+            failure = await self._run_once(slot)
+            if worker and isinstance(failure, startup.WrongDataFolder):
+                await self._until(lambda: self._roster is not None)
+                await self._until(lambda: self._has_left(slot), _REMOVAL_CONFIRMED_WITHIN_S)
+            if self._has_left(slot):
+                await self._dispose(slot)
+                if slot.is_retiring:
+                    del self._slots[worker]
+                    return
+            elif self._is_stopping or failure.exit_code != startup.EXIT_FAILED:
+                self._stop(failure)
+                return
+            else:
+                delay_s = slot.next_backoff_s(loop.time() - started_at)
+                logger.error("%s; it restarts in %.1f s", failure, delay_s)
+                await self._until(lambda: False, delay_s)
+
+    async def _run_once(self, slot: Slot) -> startup.StartupError:
+        """Returns why the process ended."""
+        try:
+            process = WorkerProcess(slot.config, is_retiring=slot.is_retiring, lock=self._lock)
+        except OSError as error:
+            return startup.StartupError(f"worker {slot.config.worker} got no process: {error}")
+        logger.info("worker %d is process %d", slot.config.worker, process.pid)
+        slot.process = process
+        code = await process.run(self._reconcile)
+        slot.process = None
+        self._ended_counters = combine((*self._ended_counters, *cumulative(process.families)))
+        self._reconcile()
+        if process.failure is not None:
+            return type(process.failure)(f"worker {slot.config.worker}: {process.failure}")
+        # These two signals end a process that is still importing, and has opened nothing.
+        if code in (startup.EXIT_OK, -signal.SIGTERM, -signal.SIGINT):
+            return _Stopped(f"worker {slot.config.worker} was asked to stop")
+        how = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
+        return startup.StartupError(f"worker {slot.config.worker} {how}")
+
+    def _has_left(self, slot: Slot) -> bool:
+        """Returns whether the worker's data is of no more use to the cluster of worker 0."""
+        worker, roster = slot.config.worker, self._roster
+        if not worker or roster is None:
+            return False
+        try:
+            identity = read_identity(slot.config.data_dir)
+        except (startup.StartupError, OSError):
+            return False  # The worker reports this itself.
+        if identity is None:
+            return False
+        if identity.cluster_id in (None, roster.cluster_id):
+            return identity.incarnation in roster.removed.get(worker, ())
+        if find_set_aside(self._config.data_dir, identity.cluster_id) is not None:
+            return True  # Worker 0 has abandoned a cluster that it had founded by mistake.
+        problem = f"{slot.config.data_dir} belongs to another cluster than {self._config.data_dir}"
+        self._stop(startup.WrongDataFolder(f"{problem}; restore the data directory as a whole"))
+        return False
+
+    async def _dispose(self, slot: Slot) -> None:
+        worker, directory = slot.config.worker, slot.config.data_dir
+        identity, roster = read_identity(directory), self._roster
+        assert identity is not None
+        assert roster is not None
+        if identity.cluster_id in (None, roster.cluster_id):
+            await self._on_disk(lambda: directories.delete(directory))
+            logger.info("worker %d has left the cluster, and %s was deleted", worker, directory)
+        elif aside := find_set_aside(self._config.data_dir, identity.cluster_id):
+            await self._on_disk(lambda: directories.move(directory, aside / f"worker-{worker}"))
+            logger.warning("the data of worker %d was set aside in %s", worker, aside)
+
+    async def _on_disk(self, change: Callable[[], None]) -> None:
+        try:
+            await asyncio.to_thread(change)
+        except OSError as error:
+            text = f"cannot delete a worker's data in {self._config.data_dir}: {error}"
+            raise startup.DataFolderUnusable(text) from error
+
+    # --- the node as a whole ---------------------------------------------------------------------
+
+    @property
+    def _roster(self) -> Roster | None:
+        process = self._slots[0].process
+        return None if process is None else process.status.roster
+
+    def _reconcile(self) -> None:
+        """Acts on the latest reports of the workers."""
+        if (roster := self._roster) is not None and not self._is_stopping:
+            self._follow(roster)
+        may_join = roster is not None and roster.admits_workers
+        for worker, slot in self._slots.items():
+            if slot.process is not None and (
+                not worker or may_join or slot.config.data_dir.exists()
+            ):
+                slot.process.assign()
+        # Workers that cannot join yet must not hold up the rolling upgrade that they wait for.
+        needed = (
+            slot
+            for worker, slot in self._slots.items()
+            if not slot.is_retiring and not (worker and self._is_held_back)
+        )
+        self._is_ready = not self._is_stopping and all(slot.is_ready for slot in needed)
+        for process in self._processes():
+            process.send(NodeReadiness(self._is_ready))
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+    def _follow(self, roster: Roster) -> None:
+        if not roster.admits_workers and not self._is_held_back:
+            logger.warning(
+                "only worker 0 runs for now: further workers need machine version %d, and start by"
+                " themselves when all nodes have been upgraded and the cluster has reached it",
+                features.WORKERS,
+            )
+        self._is_held_back = not roster.admits_workers
+        # A member whose directory was lost has to rejoin empty before it can retire.
+        for worker in roster.members - self._slots.keys():
+            self._add(worker)
+        for slot in self._slots.values():
+            if slot.process is not None and self._has_left(slot):
+                slot.process.signal(signal.SIGTERM)
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            reap_orphans({process.pid for process in self._processes()})
+            for worker, slot in self._slots.items():
+                if (process := slot.process) is not None and process.silent_ticks is not None:
+                    process.silent_ticks += 1
+                    if process.silent_ticks == HUNG_AFTER_TICKS:
+                        logger.error("worker %d has stopped responding and is killed", worker)
+                        process.signal(signal.SIGKILL)
+            self._reconcile()
+
+    async def _until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
+        """Waits until the condition holds, the node stops or the time is up."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not (self._is_stopping or condition()):
+                    await self._changed.wait()
+
+    def _processes(self) -> list[WorkerProcess]:
+        return [slot.process for slot in self._slots.values() if slot.process is not None]
+
+    def _on_signal(self) -> None:
+        if self._is_signalled:
+            self._stop(startup.StartupError("stopped at once by a second signal"))
+            for process in self._processes():
+                process.signal(signal.SIGKILL)
+        self._is_signalled = True
+        self._stop(None)
+
+    def _stop(self, error: startup.StartupError | None) -> None:
+        """Asks all workers to stop gracefully. The first error becomes the node's exit code."""
+        if not isinstance(error, _Stopped):
+            self._error = self._error or error
+        if not self._is_stopping:
+            self._is_stopping = True
+            logger.info("stopping all workers: %s", error or "asked to")
+            for process in self._processes():
+                process.signal(signal.SIGTERM)
+            self._reconcile()
+
+    def _task_failed(self, name: str, error: BaseException) -> None:
+        if not isinstance(error, startup.StartupError):
+            logger.critical("task %s failed: %r", name, error, exc_info=error)
+            error = startup.StartupError(f"stopped after a failure: {error!r}")
+        self._stop(error)
+
+
+async def _bind(config: NodeConfig, setting: str, bind: Callable[[str], Awaitable[T]]) -> T | None:
+    """Calls `bind` with the setting's endpoint, if it has one. Raises StartupError."""
+    endpoint = getattr(config, setting)
+    try:
+        return await bind(endpoint) if endpoint else None
+    except OSError as error:
+        raise startup.listen_failure(setting, endpoint, error) from error
+
+
+class _Stopped(startup.StartupError):
+    """Marks a worker that ended gracefully. It is started again unless the node is stopping."""

@@ -1,0 +1,170 @@
+"""Runs a node's services in a worker process, and keeps the supervisor informed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+
+from cluster import features, worker_names
+from cluster.api import ControllerAccess, ControllerUnavailable
+from cluster.tasks import TaskGroup
+from cluster.worker_address import WORKER_ID_STEP
+from node.base import startup
+from node.server import node as server
+from node.server.observability import logs
+from node.server.workers import scheduling
+from node.server.workers.channel import (
+    Assignment,
+    Channel,
+    Failure,
+    MetricsReport,
+    MetricsRequest,
+    NodeReadiness,
+    Roster,
+    Status,
+)
+
+_REPORT_INTERVAL_S, _STARTING_REPORT_INTERVAL_S = 0.5, 0.05
+
+
+async def work(end: socket.socket) -> int:
+    """Serves until SIGTERM or a failure, and returns the exit code."""
+    channel = await Channel.open(end)
+    assignment = await channel.receive()
+    if not isinstance(assignment, Assignment):
+        return startup.EXIT_FAILED
+    config = assignment.config
+    logs.configure(
+        node_id=config.machine_id,
+        worker=config.worker,
+        log_format=config.log_format,
+        log_level=config.log_level,
+    )
+    # Until there is a catalog, texts can only be about the workers of this node.
+    node_id = config.machine_id
+    worker_names.resolve_with(lambda one: node_id if one % WORKER_ID_STEP == node_id else one)
+    async with TaskGroup("worker") as tasks:
+        link = _SupervisorLink(channel, assignment, tasks)
+        tasks.start(scheduling.follow_load(), name="scheduling")
+        try:
+            return await server.run(config, link)
+        except startup.StartupError as error:
+            channel.send(Failure(type(error)(worker_names.name_workers(str(error)))))
+            return error.exit_code
+        finally:
+            link.close()
+            tasks.cancel()
+
+
+class _SupervisorLink:
+    """Implements `server.Supervision`."""
+
+    def __init__(self, channel: Channel, assignment: Assignment, tasks: TaskGroup) -> None:
+        self.is_retiring = assignment.is_retiring
+        self.lock = assignment.lock_descriptor
+        self._channel = channel
+        self._config = assignment.config
+        self._tasks = tasks
+        self._node: server.Node | None = None
+        self._is_node_ready = False
+        self._is_catalog_current = False
+        self._refreshing: asyncio.Task[None] | None = None
+        self._peers = socket.socket(fileno=assignment.peers_descriptor)
+        self._peers.setblocking(False)
+        asyncio.get_running_loop().add_reader(self._peers, self._take_peer)
+        tasks.start(self._answer(), name="answer")
+        tasks.start(self._report(), name="report")
+
+    def attach(self, node: server.Node | None) -> None:
+        self._node, self._is_catalog_current = node, False
+        if self._refreshing is not None:
+            self._refreshing.cancel()
+
+    def is_node_ready(self) -> bool:
+        return self._is_node_ready
+
+    async def await_catalog(self, node: server.Node) -> None:
+        broker = node.broker
+        assert broker is not None
+        if not self._config.worker:
+            self._refreshing = self._tasks.start(self._refresh(broker.controller), name="refresh")
+            return
+        # Clients cannot avoid a worker that shares the port, so a new one needs the catalog first.
+        while not broker.catalog.is_current(broker.me.node_id, broker.me.incarnation):
+            await broker.controller.shows(broker.catalog.counters.version + 1)
+
+    async def _refresh(self, controller: ControllerAccess) -> None:
+        """Withholds the roster until the catalog is no longer that of an earlier run."""
+        await controller.shows(1)
+        while not self._is_catalog_current:
+            with contextlib.suppress(ControllerUnavailable):
+                await controller.refresh()
+                self._is_catalog_current = True
+            await asyncio.sleep(_STARTING_REPORT_INTERVAL_S)
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._peers)
+        self._peers.close()
+        self._channel.close()
+
+    def _take_peer(self) -> None:
+        try:
+            data, descriptors, _, _ = socket.recv_fds(self._peers, 1, 1)
+        except BlockingIOError:
+            return
+        if not data:  # The supervisor has died.
+            asyncio.get_running_loop().remove_reader(self._peers)
+        for descriptor in descriptors:
+            connection = socket.socket(fileno=descriptor)
+            if self._node is not None and self._node.peer_server is not None:
+                self._node.peer_server.adopt(connection)
+            else:
+                connection.close()
+
+    async def _answer(self) -> None:
+        while (message := await self._channel.receive()) is not None:
+            if isinstance(message, NodeReadiness) and message.is_ready != self._is_node_ready:
+                self._is_node_ready = message.is_ready
+                if self._node is not None:
+                    await self._node.health.publish()
+            elif isinstance(message, MetricsRequest):
+                families = [] if self._node is None else await self._node.metric_families()
+                self._channel.send(MetricsReport(families))
+        # The supervisor has died. This covers the cases in which the kernel sends no signal.
+        os._exit(startup.EXIT_FAILED)
+
+    async def _report(self) -> None:
+        while True:
+            self._channel.send(self._status())
+            await asyncio.sleep(
+                _REPORT_INTERVAL_S if self._is_node_ready else _STARTING_REPORT_INTERVAL_S
+            )
+
+    def _status(self) -> Status:
+        if (node := self._node) is None:
+            return Status()
+        return Status(node.peer_server is not None, node.health.is_ready, self._roster(node))
+
+    def _roster(self, node: server.Node) -> Roster | None:
+        if not (self._is_catalog_current and node.health.is_ready and node.broker and node.folder):
+            return None
+        catalog, node_id = node.broker.catalog, self._config.node_id
+        me = catalog.member(node_id)
+        if me is None or me.incarnation != node.folder.incarnation:
+            return None
+        admits_workers = catalog.counters.machine_version >= features.WORKERS
+        if admits_workers:
+            node.folder.admit_workers()
+        removed: dict[int, frozenset[str]] = {}
+        for gone in catalog.gone_members():
+            if gone.removed and gone.parent_id == node_id:
+                worker = gone.node_id // WORKER_ID_STEP
+                removed[worker] = removed.get(worker, frozenset()) | {gone.incarnation}
+        members = frozenset(
+            member.node_id // WORKER_ID_STEP
+            for member in catalog.members()
+            if member.parent_id == node_id
+        )
+        return Roster(catalog.cluster_id, admits_workers, members, removed)

@@ -1,0 +1,1 @@
+"""Stores the catalog and the partition replicas of a node in RocksDB."""

@@ -1,0 +1,83 @@
+"""Extends the controller's catalog with the broker's tables and commands, as a pure state machine.
+
+A command may also change the cluster's own rows. For example, one creates a topic and its groups.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from cluster.controller.catalog import Catalog, Handlers
+from node.store.metadata.objects import apply as apply_objects
+from node.store.metadata.objects import commands as o
+from node.store.metadata.restore import apply as apply_restore
+from node.store.metadata.restore import commands as r
+from node.store.metadata.routing import apply as apply_routing
+from node.store.metadata.routing import commands as x
+from node.store.metadata.routing.tables import RoutingTables
+from node.store.metadata.security import apply as apply_security
+from node.store.metadata.security import commands as s
+from node.store.metadata.topics import apply as apply_topics
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import growth as apply_growth
+from node.store.metadata.topics.model import TopicCounters
+
+_FORGOTTEN_PRODUCERS_MAX = 1 << 32
+_FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
+
+
+class TopicCatalog(RoutingTables, Catalog):
+    handlers: ClassVar[Handlers] = {
+        **Catalog.handlers,
+        t.CreateTopic: apply_topics.create_topic,
+        t.AlterTopic: apply_topics.alter_topic,
+        t.RaiseReplication: apply_topics.raise_replication,
+        t.BeginGrowth: apply_growth.begin_growth,
+        t.FinishGrowth: apply_growth.finish_growth,
+        t.DeleteTopic: apply_topics.delete_topic,
+        t.CreateSubscription: apply_topics.create_subscription,
+        t.AlterSubscription: apply_topics.alter_subscription,
+        t.DeleteSubscription: apply_topics.delete_subscription,
+        t.SetIdleMarks: apply_topics.set_idle_marks,
+        t.AllocateProducerIds: apply_topics.allocate_producer_ids,
+        t.AdvanceVersion: apply_topics.advance_version,
+        t.OpenNamedProducer: apply_topics.open_named_producer,
+        s.AddUser: apply_security.add_user,
+        s.ChangeUser: apply_security.change_user,
+        s.SetVerifiers: apply_security.set_verifiers,
+        s.RemoveUser: apply_security.remove_user,
+        s.AddToken: apply_security.add_token,
+        s.RemoveToken: apply_security.remove_token,
+        s.AddAcls: apply_security.add_acls,
+        s.RemoveAcls: apply_security.remove_acls,
+        s.ChangeQuota: apply_security.change_quota,
+        r.CreateHiddenTopic: apply_restore.create_hidden_topic,
+        r.EndHiddenTopic: apply_restore.end_hidden_topic,
+        r.ImportRows: apply_restore.import_rows,
+        o.PutObject: apply_objects.put_object,
+        o.DeleteObject: apply_objects.delete_object,
+        o.DeclareQueue: apply_objects.declare_queue,
+        o.ChangeQueue: apply_objects.change_queue,
+        o.ImportObjects: apply_objects.import_objects,
+        x.PutExchange: apply_routing.put_exchange,
+        x.DropExchange: apply_routing.drop_exchange,
+        x.AddBindings: apply_routing.add_bindings,
+        x.DropBindings: apply_routing.drop_bindings,
+        x.ImportTopology: apply_routing.import_topology,
+    }
+
+    @property
+    def is_unused(self) -> bool:
+        rows = self.users, self.acls, self.quotas, self.exchanges, self.bindings
+        return super().is_unused and not any(rows)
+
+    def skip_forgotten_ids(self) -> None:
+        """A new producer or subscription would otherwise inherit the state of a forgotten one."""
+        self.take_number("next_producer_id", _FORGOTTEN_PRODUCERS_MAX, of=TopicCounters)
+        self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
+
+    def place_of(self, group_id: int) -> tuple[str, int] | None:
+        """Returns a group's topic name and partition; None for the controller or a deleted one."""
+        group = self.group(group_id)
+        topic = self.topic(group.owner) if group is not None else None
+        return (topic.name, topic.group_ids.index(group_id)) if topic is not None else None

@@ -1,0 +1,275 @@
+"""Gives services access to the catalog: reads with the freshness that a request needs, commands
+with retries, and refusals translated into public errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from cluster.api import ControllerAccess, ControllerUnavailable
+from cluster.controller import commands as c
+from cluster.controller.model import (
+    ALL_WORKERS_MAX,
+    MEMBERS_MAX,
+    OPERATIONS_MAX,
+    PARTITIONS_MAX,
+    REPLICAS_MAX,
+    RUNNING_OPERATIONS_MAX,
+)
+from cluster.interfaces import shown as shown
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
+from node.store.metadata.partition_router import full_name, require_topic
+from node.store.metadata.routing import commands as x
+from node.store.metadata.routing.apply import full_routing_limit
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.apply import subscription_limits
+from node.store.metadata.topics.model import (
+    GROWTHS_MAX,
+    TOPICS_MAX,
+    TRANSACTIONS_TOPIC,
+    Subscription,
+    Topic,
+    is_short_name,
+    namespace_of,
+)
+
+R = TypeVar("R", bound=c.CatalogReply)
+T = TypeVar("T")
+
+# A read waits this long for the controller, and then uses the local catalog. Metadata therefore
+# stays available while the controller has no leader.
+FRESH_S = 1.0
+
+# The catalog's refusal reasons that have a different name in the public API.
+_PUBLIC_REASONS: dict[str, str] = {
+    c.CatalogReason.GROUP_NOT_FOUND: "TOPIC_NOT_FOUND",  # A topic has all its groups or none.
+    c.CatalogReason.NOT_FOUNDED: "NO_LEADER",  # The first entry is not written yet.
+    c.CatalogReason.MEMBER_GONE: "OPERATION_CONFLICT",
+    c.CatalogReason.MEMBER_NEEDED: "OPERATION_CONFLICT",
+    c.CatalogReason.MACHINE_VERSION: "OPERATION_CONFLICT",
+    c.CatalogReason.STALE: "OPERATION_CONFLICT",  # after retries until the deadline
+}
+
+
+def public_reason(reason: str) -> str:
+    return _PUBLIC_REASONS.get(reason, str(reason))
+
+
+class CatalogAccess:
+    """Reads this node's replica of the catalog, and changes it through the controller."""
+
+    def __init__(self, controller: ControllerAccess, catalog: TopicCatalog) -> None:
+        self.controller = controller
+        self.catalog = catalog
+
+    # Reads
+
+    async def current(self, deadline: Deadline) -> None:
+        """Waits until the local catalog includes everything that was committed before the call.
+        Raises RequestRefused NO_LEADER at the deadline."""
+        try:
+            await self.controller.refresh(timeout_ms=int(deadline.left_s() * 1000))
+        except ControllerUnavailable as error:
+            raise RequestRefused("NO_LEADER", str(error)) from error
+
+    async def fresh(self, deadline: Deadline) -> bool:
+        """Tries `current` for at most FRESH_S. Returns False if the catalog may be stale."""
+        try:
+            await self.current(Deadline(min(FRESH_S, deadline.left_s())))
+        except RequestRefused:
+            return False
+        return True
+
+    async def topic(self, name: str, topic_id: str | None, deadline: Deadline) -> Topic:
+        """Returns a topic after trying to catch up. Raises RequestRefused BAD_NAME, TOPIC_NOT_FOUND
+        or TOPIC_REPLACED, or NO_LEADER if the topic is unknown and the controller does not answer.
+        """
+        full = full_name(name)
+        is_fresh = await self.fresh(deadline)
+        return found(lambda: self.topic_here(full, topic_id), is_fresh=is_fresh)
+
+    async def replicated_topic(self, name: str, topic_id: str | None, deadline: Deadline) -> Topic:
+        """Works like `topic`, but also finds the internal one, for calls that manage replicas."""
+        if name != TRANSACTIONS_TOPIC:
+            return await self.topic(name, topic_id, deadline)
+        await self.fresh(deadline)
+        return self.replicated_topic_here(name, topic_id)
+
+    def replicated_topic_here(self, full: str, topic_id: str | None) -> Topic:
+        """Works like `topic_here`, but also finds the internal topic."""
+        if full != TRANSACTIONS_TOPIC:
+            return self.topic_here(full, topic_id)
+        topic = self.catalog.transactions_topic()
+        if topic is None or topic_id not in (None, topic.topic_id):
+            raise RequestRefused("TOPIC_NOT_FOUND", f"the next transaction creates {full}")
+        return topic
+
+    def topic_here(self, full: str, topic_id: str | None) -> Topic:
+        """Works like `topic`, but takes a full name and reads only the local catalog."""
+        return require_topic(self.catalog, full, topic_id)
+
+    async def subscription(
+        self, topic_name: str, name: str, subscription_id: str | None, deadline: Deadline
+    ) -> tuple[Topic, Subscription]:
+        """Works like `topic` for a subscription. A different id also raises TOPIC_REPLACED."""
+        if not is_short_name(name):
+            raise RequestRefused(
+                "BAD_NAME",
+                f"{name!r} is not a subscription name: 1 to 200 characters of A-Za-z0-9._-",
+            )
+        full = full_name(topic_name)
+        is_fresh = await self.fresh(deadline)
+        return found(
+            lambda: self._subscription_here(full, name, subscription_id), is_fresh=is_fresh
+        )
+
+    async def known_subscription(
+        self, topic: Topic, name: str, subscription_id: str | None, deadline: Deadline
+    ) -> Subscription:
+        """Returns a subscription, and catches up only if the local catalog has no match."""
+        row = self.catalog.subscription_by_name(topic.number, name)
+        if row is None or subscription_id not in (None, row.subscription_id):
+            # It may have been created through another node a moment ago.
+            _, row = await self.subscription(topic.name, name, subscription_id, deadline)
+        return row
+
+    def _subscription_here(
+        self, full: str, name: str, subscription_id: str | None
+    ) -> tuple[Topic, Subscription]:
+        topic = self.topic_here(full, None)
+        found = self.catalog.subscription_by_name(topic.number, name)
+        if found is None:
+            raise RequestRefused(
+                "SUBSCRIPTION_NOT_FOUND", f"{topic.name} has no subscription {name}"
+            )
+        if subscription_id not in (None, found.subscription_id):
+            raise RequestRefused(
+                "TOPIC_REPLACED",
+                f"subscription {name} is {found.subscription_id}, not {subscription_id}",
+            )
+        return topic, found
+
+    # Commands
+
+    async def command(
+        self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
+    ) -> R:
+        """Proposes the command that `make` derives from the current catalog, and retries while it
+        is refused as stale. On return, the local catalog includes the result.
+
+        Raises RequestRefused: from `make`, with the catalog's refusal, with NO_LEADER if nothing
+        was done, or with OUTCOME_UNKNOWN, after which the call may be repeated.
+        """
+        await self.current(deadline)
+        while True:
+            command = make()
+            timeout_ms = int(deadline.left_s() * 1000)
+            try:
+                reply = await self.controller.propose(command, timeout_ms=timeout_ms)
+            except ControllerUnavailable as error:
+                raise refused_of(error) from error
+            if isinstance(reply, reply_type):
+                return reply
+            assert isinstance(reply, c.CatalogRefused), f"{command} was answered by {reply}"
+            if reply.reason != c.CatalogReason.STALE or deadline.left_s() <= 0:
+                raise self._refused(command, reply)
+            # The local catalog now includes the conflicting change, so `make` will see it.
+
+    def _refused(self, command: c.CatalogCommand, reply: c.CatalogRefused) -> RequestRefused:
+        is_full = reply.reason == c.CatalogReason.QUOTA
+        return RequestRefused(
+            public_reason(reply.reason),
+            reply.message,
+            limit=full_limit(self.catalog, command) if is_full else None,
+            retriable=True if reply.reason == c.CatalogReason.STALE else None,
+        )
+
+
+def found(lookup: Callable[[], T], *, is_fresh: bool) -> T:
+    """Returns `lookup()`. If the catalog may be stale, a refusal becomes NO_LEADER."""
+    try:
+        return lookup()
+    except RequestRefused as refused:
+        if is_fresh:
+            raise
+        raise RequestRefused(
+            "NO_LEADER", f"{refused.error.message}, as far as known here: no controller leader"
+        ) from refused
+
+
+def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, int] | None:
+    """Returns the name and value of the limit that the command would exceed, if any."""
+    limits: list[tuple[str, int, int]] = []  # usage after the command
+    match command:
+        case t.CreateTopic():
+            limits = [("topics", TOPICS_MAX, catalog.topic_count + 1)]
+            limits += _partition_limits(catalog, command, command.partitions)
+        case t.BeginGrowth() if (topic := catalog.topic_by_id(command.topic_id)) is not None:
+            limits = [("growths_per_topic", GROWTHS_MAX, len(topic.growths) + 1)]
+            limits += _partition_limits(catalog, topic, command.partitions - topic.partitions)
+        case t.AlterTopic():
+            topic = catalog.topic_by_id(command.topic_id)
+            if topic is not None and command.replication_factor:
+                more = (command.replication_factor - topic.replication_factor) * topic.partitions
+                limits = [("replicas", REPLICAS_MAX, catalog.replica_count + more)]
+            limits += _operation_limits(catalog)
+        case t.CreateSubscription():
+            topic = catalog.topic_by_id(command.topic_id)
+            used = subscription_limits(catalog, topic.number if topic else 0, command.kind)
+            limits = [(name, limit, count + 1) for name, limit, count in used]
+        case o.PutObject():
+            old = catalog.objects.get((command.kind, command.name))
+            size = catalog.object_bytes + len(command.value) - len(old.value if old else b"")
+            limits = [
+                ("catalog_objects", OBJECTS_MAX, len(catalog.objects) + (old is None)),
+                ("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, size),
+            ]
+        case o.DeclareQueue():
+            subscription = replace(command.subscription, topic_id=command.put.topic_id)
+            return (
+                full_limit(catalog, command.put)
+                or (None if command.put.topic_id else full_limit(catalog, command.topic))
+                or full_limit(catalog, subscription)
+            )
+        case x.PutExchange():
+            return full_routing_limit(catalog, 1, ())
+        case x.AddBindings():
+            return full_routing_limit(catalog, 0, command.bindings)
+        case c.RegisterMember():
+            limits = [
+                ("nodes", MEMBERS_MAX, len(catalog.machines()) + (not command.member.parent_id)),
+                ("workers", ALL_WORKERS_MAX, len(catalog.members()) + 1),
+            ]
+        case c.StartOperation():
+            limits = _operation_limits(catalog)
+    for name, value, wanted in limits:
+        if wanted > value:
+            return name, value
+    return None
+
+
+def _partition_limits(
+    catalog: TopicCatalog, topic: Topic | t.CreateTopic, added: int
+) -> list[tuple[str, int, int]]:
+    limits = [
+        ("partitions", PARTITIONS_MAX, catalog.partition_count + added),
+        ("replicas", REPLICAS_MAX, catalog.replica_count + added * topic.replication_factor),
+    ]
+    namespace = namespace_of(topic.name)
+    quota = catalog.namespace_quota(namespace)
+    if quota is not None and quota.partitions_max:
+        wanted = catalog.partitions_in(namespace) + added
+        limits.append(("partitions_per_namespace", quota.partitions_max, wanted))
+    return limits
+
+
+def _operation_limits(catalog: TopicCatalog) -> list[tuple[str, int, int]]:
+    return [
+        ("running_operations", RUNNING_OPERATIONS_MAX, len(catalog.running_operations()) + 1),
+        ("operations", OPERATIONS_MAX, len(catalog.operations()) + 1),
+    ]

@@ -1,0 +1,27 @@
+"""Encodes the broker's catalog rows and commands with the messages in proto/node/v1/."""
+
+from __future__ import annotations
+
+from cluster.api import Codec
+from node.store.metadata.objects import commands as object_commands
+from node.store.metadata.objects import model as object_model
+from node.store.metadata.restore import commands as restore_commands
+from node.store.metadata.routing import commands as routing_commands
+from node.store.metadata.routing import model as routing_model
+from node.store.metadata.security import commands as security_commands
+from node.store.metadata.security import model as security_model
+from node.store.metadata.topics import commands, model
+from node.v1 import catalog_pb2 as pb
+from node.v1 import objects_pb2, restore_pb2, routing_pb2, security_pb2
+
+CATALOG_CODEC = Codec(
+    (commands, pb),
+    (model, pb),
+    (security_commands, security_pb2),
+    (security_model, security_pb2),
+    (restore_commands, restore_pb2),
+    (object_commands, objects_pb2),
+    (object_model, objects_pb2),
+    (routing_commands, routing_pb2),
+    (routing_model, routing_pb2),
+)

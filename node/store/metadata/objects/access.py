@@ -1,0 +1,101 @@
+"""Reads and writes catalog objects for the services."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from cluster import features
+from cluster.api import RandomSource
+from cluster.controller.commands import CatalogCommand, Done
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.model import StoredObject
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import NUMBER_MAX
+
+
+class _NothingToDo(Exception):
+    """Ends the retries of a catalog command that has become unnecessary."""
+
+
+class ObjectStore:
+    """Serves reads from this node's catalog, and writes through the controller.
+
+    Every method raises RequestRefused FEATURE_NOT_ENABLED while the cluster has older nodes.
+    """
+
+    def __init__(
+        self, router: PartitionRouter, access: CatalogAccess, random: RandomSource
+    ) -> None:
+        self.catalog = access.catalog
+        self._router = router
+        self._access = access
+        self._random = random
+
+    @property
+    def is_enabled(self) -> bool:
+        return self.catalog.counters.machine_version >= features.PROTOCOLS
+
+    async def refresh(self, deadline: Deadline) -> bool:
+        """Catches up with the controller. Returns False if it does not answer in time."""
+        is_fresh = await self._access.fresh(deadline)
+        await self._router.ensure_cluster_version(features.PROTOCOLS)
+        return is_fresh
+
+    async def get(
+        self, kind: str, name: str, deadline: Deadline, *, fresh: bool = False
+    ) -> StoredObject | None:
+        """Asks the controller only if `fresh` is set or the object is not known here."""
+        if not fresh and (row := self.catalog.object_by_name(kind, name)) is not None:
+            return row
+        is_fresh = await self.refresh(deadline)
+        if (row := self.catalog.object_by_name(kind, name)) is None and not is_fresh:
+            raise not_known(f"{kind} {name}")
+        return row
+
+    async def write(
+        self, make: Callable[[int], CatalogCommand | None], deadline: Deadline
+    ) -> StoredObject | None:
+        """Proposes the command that `make(request_id)` derives from the current catalog, again
+        after each lost race. Returns the stored object, or None once `make` returns None."""
+        request_id = self._random.randrange(1, NUMBER_MAX)
+        await self._require_version(deadline)
+        try:
+            reply = await self._access.command(
+                lambda: _required(make(request_id)), o.ObjectStored, deadline
+            )
+        except _NothingToDo:
+            return None
+        return reply.row
+
+    async def delete(self, find: Callable[[], StoredObject | None], deadline: Deadline) -> bool:
+        """Deletes the object that `find` returns from the current catalog, if there is one."""
+
+        def make() -> CatalogCommand:
+            if (row := find()) is None:
+                raise _NothingToDo
+            return o.DeleteObject(kind=row.kind, name=row.name, revision=row.revision)
+
+        await self._require_version(deadline)
+        try:
+            await self._access.command(make, Done, deadline)
+        except _NothingToDo:
+            return False
+        return True
+
+    async def _require_version(self, deadline: Deadline) -> None:
+        if not self.is_enabled:
+            await self.refresh(deadline)
+
+
+def not_known(what: str) -> RequestRefused:
+    """Returns the refusal for a name that is unknown here while the controller is unavailable."""
+    return RequestRefused("NO_LEADER", f"{what} is not known here, and the controller is silent")
+
+
+def _required(command: CatalogCommand | None) -> CatalogCommand:
+    if command is None:
+        raise _NothingToDo
+    return command

@@ -1,0 +1,159 @@
+"""Applies the catalog commands on objects, deterministically."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.model import (
+    ALL_OBJECTS_BYTES_MAX,
+    OBJECT_BYTES_MAX,
+    OBJECTS_MAX,
+    ObjectCounters,
+    StoredObject,
+    is_object_kind,
+)
+from node.store.metadata.security.tables import SecurityTables
+from node.store.metadata.topics import apply as apply_topics
+from node.store.metadata.topics.commands import SubscriptionCreated, TopicCreated, TopicReason
+from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, is_topic_name
+from node.store.metadata.topics.tables import TopicTables
+
+
+def put_object(tables: TopicTables, command: o.PutObject) -> CatalogReply:
+    return _early_reply(tables, command) or _store(tables, command)
+
+
+def delete_object(tables: TopicTables, command: o.DeleteObject) -> CatalogReply:
+    if (row := tables.object_by_name(command.kind, command.name)) is not None:
+        if row.revision != command.revision:
+            return _stale(f"{row.kind} {row.name} is at revision {row.revision}")
+        tables.drop(row)
+    return Done()
+
+
+def declare_queue(tables: SecurityTables, command: o.DeclareQueue) -> CatalogReply:
+    put = command.put
+    if (reply := _early_reply(tables, put)) is not None:
+        return reply
+    topic = tables.topic_by_id(put.topic_id)
+    if topic is None and tables.topic_by_name(command.topic.name) is not None:
+        return _stale(f"topic {command.topic.name} exists")
+    if not put.subscription_id:
+        number = 0 if topic is None else topic.number
+        if tables.subscription_by_name(number, command.subscription.name) is not None:
+            return _stale(f"subscription {command.subscription.name} exists")
+        if refused := apply_topics.refuse_subscription(tables, number, command.subscription):
+            return refused
+    # Creating the topic is the last step that can be refused.
+    if topic is None:
+        reply = apply_topics.create_topic(tables, command.topic)
+        if not isinstance(reply, TopicCreated):
+            return reply
+        put = replace(put, topic_id=reply.topic_id)
+    if not put.subscription_id:
+        create = replace(command.subscription, topic_id=put.topic_id)
+        reply = apply_topics.create_subscription(tables, create)
+        assert isinstance(reply, SubscriptionCreated), f"{reply}"
+        put = replace(put, subscription_id=reply.subscription_id)
+    return _store(tables, put)
+
+
+def change_queue(tables: TopicTables, command: o.ChangeQueue) -> CatalogReply:
+    if (reply := _early_reply(tables, command.put)) is not None:
+        return reply
+    row = tables.subscription_by_id(command.subscription.subscription_id)
+    if row is None or row.settings_version != command.subscription.settings_version:
+        return _stale("the subscription has changed")
+    if len(command.subscription.settings) > SETTINGS_BYTES_MAX:
+        return apply_topics.LONG_SETTINGS
+    # Altering the topic is the last step that can be refused.
+    if isinstance(reply := apply_topics.alter_topic(tables, command.topic), CatalogRefused):
+        return reply
+    apply_topics.alter_subscription(tables, command.subscription)
+    return _store(tables, command.put)
+
+
+def import_objects(tables: TopicTables, command: o.ImportObjects) -> CatalogReply:
+    new = {(row.kind, row.name): row for row in command.objects}
+    rows = [row for key, row in new.items() if key not in tables.objects]
+    for row in rows:
+        if refused := _refuse_content(row):
+            return refused
+        if not _has_owner(tables, row):
+            message = f"the topic or subscription of {row.kind} {row.name} was deleted"
+            return CatalogRefused(reason=TopicReason.TOPIC_NOT_FOUND, message=message)
+    if refused := _refuse_growth(tables, len(rows), sum(len(row.value) for row in rows)):
+        return refused
+    for row in rows:
+        number = tables.take_number("next_object", of=ObjectCounters)
+        revision = tables.take_number("next_revision", of=ObjectCounters)
+        tables.put(replace(row, number=number, revision=revision))
+    return Done()
+
+
+def _early_reply(tables: TopicTables, put: o.PutObject) -> CatalogReply | None:
+    """Returns the reply to a repeated or refused command, or None if the object can be stored."""
+    old = tables.objects.get((put.kind, put.name))
+    if old is not None and old.request_id == put.request_id:
+        return o.ObjectStored(row=old)
+    if old is not None and tables.object_by_name(put.kind, put.name) is None:
+        message = f"{put.kind} {put.name} is being restored from a backup"
+        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+    if put.revision != (0 if old is None else old.revision):
+        return _stale(f"{put.kind} {put.name} is not at revision {put.revision}")
+    if not _has_owner(tables, put):
+        return _stale(f"the topic or subscription of {put.kind} {put.name} was deleted")
+    added_bytes = len(put.value) - (0 if old is None else len(old.value))
+    return _refuse_content(put) or _refuse_growth(tables, int(old is None), added_bytes)
+
+
+def _has_owner(tables: TopicTables, row: o.PutObject | StoredObject) -> bool:
+    topic = tables.topic_by_id(row.topic_id)
+    if row.subscription_id:
+        subscription = tables.subscription_by_id(row.subscription_id)
+        return topic is not None and subscription is not None and subscription.topic == topic.number
+    return topic is not None or not row.topic_id
+
+
+def _refuse_content(row: o.PutObject | StoredObject) -> CatalogRefused | None:
+    if not is_object_kind(row.kind) or not is_topic_name(row.name):
+        message = f"not an object's kind and name: {row.kind[:64]!r} {row.name[:401]!r}"
+        return CatalogRefused(reason=TopicReason.BAD_NAME, message=message)
+    if len(row.value) > OBJECT_BYTES_MAX:
+        message = f"{row.kind} {row.name} has more than {OBJECT_BYTES_MAX} bytes"
+        return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message=message)
+    return None
+
+
+def _refuse_growth(tables: TopicTables, count: int, size: int) -> CatalogRefused | None:
+    if len(tables.objects) + count > OBJECTS_MAX:
+        message = f"the cluster has {OBJECTS_MAX} catalog objects, the maximum"
+    elif tables.object_bytes + size > ALL_OBJECTS_BYTES_MAX:
+        message = f"all catalog objects together can have {ALL_OBJECTS_BYTES_MAX} bytes at most"
+    else:
+        return None
+    return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+
+
+def _store(tables: TopicTables, put: o.PutObject) -> o.ObjectStored:
+    old, now_ms = tables.objects.get((put.kind, put.name)), tables.counters.wall_ms
+    row = StoredObject(
+        number=old.number if old else tables.take_number("next_object", of=ObjectCounters),
+        kind=put.kind,
+        name=put.name,
+        value=put.value,
+        revision=tables.take_number("next_revision", of=ObjectCounters),
+        topic_id=put.topic_id,
+        subscription_id=put.subscription_id,
+        created_at_ms=old.created_at_ms if old else now_ms,
+        modified_at_ms=now_ms,
+        request_id=put.request_id,
+    )
+    tables.put(row)
+    return o.ObjectStored(row=row)
+
+
+def _stale(message: str) -> CatalogRefused:
+    return CatalogRefused(reason=CatalogReason.STALE, message=message)

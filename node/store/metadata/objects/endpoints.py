@@ -1,0 +1,86 @@
+"""Keeps the advertised addresses of each node's protocol listeners in the catalog.
+
+They are objects, not fields of a member, because a node registers in clusters of any version, whose
+older replicas would drop the fields.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import NoReturn
+
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import NODE_KIND, StoredObject
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.objects_pb2 import NodeDefinition
+
+logger = logging.getLogger(__name__)
+
+CHECK_EVERY_S = 1.0
+_STARTING_S, _STARTING_CHECK_S = 3.0, 0.05
+
+
+def endpoints_of(catalog: TopicTables, node_id: int) -> dict[str, str]:
+    """Returns a node's `host:port` by protocol."""
+    row = catalog.object_by_name(NODE_KIND, _object_name(node_id))
+    return {} if row is None else dict(NodeDefinition.FromString(row.value).protocol_endpoints)
+
+
+async def advertise(objects: ObjectStore, node_id: int, endpoints: Mapping[str, str]) -> NoReturn:
+    """Keeps this node's entry equal to `endpoints`, and deletes the entries of removed nodes."""
+    catalog, starting = objects.catalog, Deadline(_STARTING_S)
+    while True:
+        if objects.is_enabled and catalog.member(node_id):
+            try:
+                if endpoints and _update_command(catalog, node_id, endpoints, 0):
+                    update = partial(_update_command, catalog, node_id, endpoints)
+                    await objects.write(update, Deadline(HOLD_S))
+                if (find := partial(_find_obsolete, catalog, 0 if endpoints else node_id))():
+                    await objects.delete(find, Deadline(HOLD_S))
+            except RequestRefused as refused:
+                logger.debug("cannot advertise the protocol listeners yet: %s", refused)
+        is_awaited = (
+            starting.left_s() and endpoints and _update_command(catalog, node_id, endpoints, 0)
+        )
+        await asyncio.sleep(_STARTING_CHECK_S if is_awaited else CHECK_EVERY_S)
+
+
+async def await_advertised(
+    catalog: TopicTables, node_id: int, endpoints: Mapping[str, str]
+) -> None:
+    """Waits for this node's entry, but briefly, because an old cluster cannot store one."""
+    deadline = Deadline(_STARTING_S)
+    while endpoints and _update_command(catalog, node_id, endpoints, 0) and deadline.left_s():  # noqa: ASYNC110
+        await asyncio.sleep(_STARTING_CHECK_S)
+
+
+def _update_command(
+    catalog: TopicTables, node_id: int, endpoints: Mapping[str, str], request_id: int
+) -> PutObject | None:
+    if endpoints_of(catalog, node_id) == endpoints:
+        return None
+    row = catalog.object_by_name(NODE_KIND, _object_name(node_id))
+    return PutObject(
+        kind=NODE_KIND,
+        name=_object_name(node_id),
+        value=NodeDefinition(protocol_endpoints=endpoints).SerializeToString(deterministic=True),
+        revision=0 if row is None else row.revision,
+        request_id=request_id,
+    )
+
+
+def _find_obsolete(catalog: TopicTables, without_listeners: int) -> StoredObject | None:
+    names = {
+        _object_name(row.node_id) for row in catalog.members() if row.node_id != without_listeners
+    }
+    return next((row for row in catalog.objects_of(NODE_KIND) if row.name not in names), None)
+
+
+def _object_name(node_id: int) -> str:
+    return f"_cluster/{node_id}"

@@ -1,0 +1,131 @@
+"""Encodes the catalog objects of consumer groups, and finds the members of a subscription."""
+
+from __future__ import annotations
+
+import zlib
+from functools import lru_cache
+
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.store.metadata.objects.model import GROUP_KIND, OBJECT_BYTES_MAX, StoredObject
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.groups_pb2 import GroupMemberRecord, GroupRecord
+
+# Group names are not divided into namespaces, because one group can read topics of several.
+_PREFIX = "_groups/"
+
+
+def encode_group(record: GroupRecord) -> bytes:
+    """Compresses a group. Members that do not fit are omitted, and rejoin at a new coordinator."""
+    data, compressor, value = record.SerializeToString(), zlib.compressobj(), b""
+    # Compressing all of a record that cannot fit would stall the event loop for nothing.
+    for at in range(0, len(data), OBJECT_BYTES_MAX):
+        if len(value) <= OBJECT_BYTES_MAX:
+            value += compressor.compress(data[at : at + OBJECT_BYTES_MAX])
+    value += compressor.flush()
+    if len(value) > OBJECT_BYTES_MAX:
+        record = GroupRecord.FromString(data)
+        record.ClearField("members")
+        value = zlib.compress(record.SerializeToString())
+    return value
+
+
+def stored_group(catalog: TopicTables, key: str) -> GroupRecord | None:
+    """Returns a group's record, which the caller must not modify. `key` is the escaped name of
+    the group, and therefore the name of its subscriptions."""
+    row = catalog.object_by_name(GROUP_KIND, object_name(key))
+    return None if row is None else record_of(catalog, row)
+
+
+def record_of(catalog: TopicTables, row: StoredObject) -> GroupRecord:
+    return _decode(row.value, catalog.cluster_id)
+
+
+def key_of(row: StoredObject) -> str:
+    return row.name.removeprefix(_PREFIX)
+
+
+def stored_keys(catalog: TopicTables) -> list[str]:
+    return sorted(map(key_of, catalog.objects_of(GROUP_KIND)))
+
+
+def object_name(key: str) -> str:
+    return _PREFIX + key
+
+
+def using_group(
+    catalog: TopicTables, topic: Topic, subscription: Subscription
+) -> GroupRecord | None:
+    """Returns the group that keeps its offsets in this subscription, if there is one."""
+    if subscription.kind is not SubscriptionKind.STREAM:
+        return None
+    record = stored_group(catalog, subscription.name)
+    return record if record is not None and topic.name in record.topics else None
+
+
+def active_group(
+    catalog: TopicTables, topic: Topic, subscription: Subscription
+) -> GroupRecord | None:
+    """Returns the group whose members consume through this subscription, if there is one."""
+    record = using_group(catalog, topic, subscription)
+    return record if record is not None and topic.name in record.active_topics else None
+
+
+def empty_generation(catalog: TopicTables, topic: Topic, subscription: Subscription) -> int:
+    """Returns the generation of the subscription's group if no member reads a topic, else 0. It
+    changes whenever members have come and gone."""
+    record = using_group(catalog, topic, subscription)
+    return 0 if record is None or record.active_topics else record.generation
+
+
+def group_members(
+    catalog: TopicTables, topic: Topic, subscription: Subscription
+) -> list[tuple[GroupMemberRecord, list[int]]]:
+    """Returns the members that subscribe to the topic, each with its partitions of it."""
+    record = active_group(catalog, topic, subscription)
+    return [
+        (member, _partitions(member, topic))
+        for member in (record.members if record else ())
+        if topic.name in member.topics
+    ]
+
+
+def group_owner(catalog: TopicTables, subscription_id: str, partition: int) -> str:
+    """Returns the id of the member that has a partition, or an empty string."""
+    row = catalog.subscription_by_id(subscription_id)
+    topic = row and catalog.topic(row.topic)
+    members = group_members(catalog, topic, row) if row and topic else ()
+    return next((member.member_id for member, assigned in members if partition in assigned), "")
+
+
+async def refuse_active_group(
+    access: CatalogAccess, topic: Topic, subscription: Subscription
+) -> None:
+    """Raises RequestRefused OPERATION_CONFLICT while a group's members use the subscription."""
+    if active_group(access.catalog, topic, subscription) is None:
+        return
+    await access.fresh(Deadline(FRESH_S))  # The last member may have left a moment ago.
+    if active_group(access.catalog, topic, subscription) is not None:
+        raise RequestRefused(
+            "OPERATION_CONFLICT",
+            f"subscription {subscription.name} of {topic.name} is in use by the members of a Kafka"
+            " consumer group; stop them first",
+        )
+
+
+def _partitions(member: GroupMemberRecord, topic: Topic) -> list[int]:
+    assigned = {
+        n for one in member.assignment.topics if one.topic == topic.name for n in one.partitions
+    }
+    return sorted(partition for partition in assigned if 0 <= partition < topic.partitions)
+
+
+@lru_cache(maxsize=16)
+def _decode(value: bytes, cluster_id: str) -> GroupRecord:
+    record = GroupRecord.FromString(zlib.decompress(value))
+    if record.cluster_id != cluster_id:
+        record.ClearField("members")
+        record.ClearField("active_topics")
+    return record

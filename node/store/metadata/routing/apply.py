@@ -1,0 +1,185 @@
+"""Applies the catalog commands on exchanges and bindings, deterministically."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.routing import commands as r
+from node.store.metadata.routing.model import (
+    ALL_BINDINGS_BYTES_MAX,
+    ARGUMENT_BYTES_MAX,
+    BINDINGS_MAX,
+    BINDINGS_PER_END_MAX,
+    DEFAULT_EXCHANGE,
+    EXCHANGES_MAX,
+    RESERVED_PREFIX,
+    ROUTING_NAME_BYTES_MAX,
+    RoutingCounters,
+    StoredBinding,
+    StoredExchange,
+)
+from node.store.metadata.routing.tables import RoutingTables
+from node.store.metadata.topics.model import is_short_name, is_topic_name, namespace_of
+
+_INVALID = CatalogRefused(
+    reason=CatalogReason.BAD_REQUEST, message="an exchange or a binding is not valid"
+)
+
+
+def put_exchange(tables: RoutingTables, command: r.PutExchange) -> CatalogReply:
+    new = command.exchange
+    if not _is_valid_exchange(new):
+        return _INVALID
+    if (old := tables.exchange(new.namespace, new.name)) is None:
+        return _add(tables, [new], [])
+    if old.difference(new):
+        return _stale(f"exchange {new.name} has other settings")
+    if new.default_alternate not in ((), old.default_alternate):
+        tables.put(replace(old, default_alternate=new.default_alternate))
+    return r.TopologyChanged(count=0)
+
+
+def drop_exchange(tables: RoutingTables, command: r.DropExchange) -> CatalogReply:
+    if (row := tables.exchanges.get(command.number)) is None:
+        return r.TopologyChanged(count=0)
+    if command.if_unused and tables.bindings_from(row.namespace, row.name):
+        return _stale(f"exchange {row.name} has bindings")
+    tables.drop(row)
+    return r.TopologyChanged(count=1)
+
+
+def add_bindings(tables: RoutingTables, command: r.AddBindings) -> CatalogReply:
+    for row in command.bindings:
+        if not _is_valid_binding(row):
+            return _INVALID
+        if not _has_exchanges(tables, row, ()) or not _has_queue(
+            tables, row, command.queue_objects
+        ):
+            return _stale(f"{row.source} or {row.destination} was deleted")
+    return _add(tables, [], _missing(tables, command.bindings))
+
+
+def drop_bindings(tables: RoutingTables, command: r.DropBindings) -> CatalogReply:
+    count = sum(number in tables.bindings for number in dict.fromkeys(command.numbers))
+    for number in command.numbers:
+        if (row := tables.bindings.get(number)) is not None:
+            tables.drop(row)
+    return r.TopologyChanged(count=count)
+
+
+def import_topology(tables: RoutingTables, command: r.ImportTopology) -> CatalogReply:
+    if not all(map(_is_valid_exchange, command.exchanges)):
+        return _INVALID
+    if not all(map(_is_valid_binding, command.bindings)):
+        return _INVALID
+    exchanges = {
+        (row.namespace, row.name): row
+        for row in command.exchanges
+        if tables.exchange(row.namespace, row.name) is None
+    }
+    bindings = (
+        row
+        for row in command.bindings
+        if _has_exchanges(tables, row, exchanges) and _has_queue(tables, row, ())
+    )
+    return _add(tables, exchanges.values(), _missing(tables, bindings))
+
+
+def full_routing_limit(
+    tables: RoutingTables, exchanges: int, bindings: Collection[StoredBinding]
+) -> tuple[str, int] | None:
+    """Returns the name and value of the limit that these additions would exceed, if any."""
+    size = tables.binding_bytes + sum(row.size_bytes for row in bindings)
+    sources = Counter((row.namespace, row.source) for row in bindings)
+    queues = Counter(row.queue_key for row in bindings if row.queue_key)
+    targets = Counter((row.namespace, row.destination) for row in bindings if not row.queue_key)
+    at_ends = (
+        *(len(tables.bindings_from(*name)) + added for name, added in sources.items()),
+        *(len(tables.bindings_to_queue(key)) + added for key, added in queues.items()),
+        *(len(tables.bindings_to_exchange(*name)) + added for name, added in targets.items()),
+    )
+    limits = (
+        ("exchanges", EXCHANGES_MAX, len(tables.exchanges) + exchanges),
+        ("bindings", BINDINGS_MAX, len(tables.bindings) + len(bindings)),
+        ("bindings_per_exchange_or_queue", BINDINGS_PER_END_MAX, max(at_ends, default=0)),
+        ("binding_bytes", ALL_BINDINGS_BYTES_MAX, size),
+    )
+    return next(((name, most) for name, most, wanted in limits if wanted > most), None)
+
+
+def _add(
+    tables: RoutingTables,
+    exchanges: Collection[StoredExchange],
+    bindings: Collection[StoredBinding],
+) -> CatalogReply:
+    if (limit := full_routing_limit(tables, len(exchanges), bindings)) is not None:
+        message = f"the cluster can have at most {limit[1]} {limit[0].replace('_', ' ')}"
+        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    for exchange in exchanges:
+        number = tables.take_number("next_exchange", of=RoutingCounters)
+        tables.put(replace(exchange, number=number))
+    for binding in bindings:
+        tables.put(replace(binding, number=tables.take_number("next_binding", of=RoutingCounters)))
+    return r.TopologyChanged(count=len(exchanges) + len(bindings))
+
+
+def _missing(tables: RoutingTables, bindings: Iterable[StoredBinding]) -> list[StoredBinding]:
+    distinct = {row.identity: row for row in bindings}
+    return [row for key, row in distinct.items() if key not in tables.binding_by_identity]
+
+
+def _has_exchanges(
+    tables: RoutingTables, row: StoredBinding, added: Collection[tuple[str, str]]
+) -> bool:
+    names = (row.source,) if row.queue_key else (row.source, row.destination)
+    return all(
+        (row.namespace, name) in added or tables.exchange(row.namespace, name) for name in names
+    )
+
+
+def _has_queue(tables: RoutingTables, row: StoredBinding, objects: Collection[int]) -> bool:
+    """Returns whether the binding's key still names the queue that its proposer meant."""
+    if not row.queue_key:
+        return True
+    stored = tables.objects.get((QUEUE_KIND, row.queue_key))
+    if stored is not None:
+        is_same = stored.subscription_id == row.subscription_id
+        return is_same and (bool(row.subscription_id) or stored.number in objects)
+    subscription = tables.subscription_by_id(row.subscription_id)
+    topic = None if subscription is None else tables.topic(subscription.topic)
+    return topic is not None and topic.name == row.queue_key
+
+
+def _is_valid_exchange(row: StoredExchange) -> bool:
+    return (
+        is_short_name(row.namespace)
+        and row.name != DEFAULT_EXCHANGE
+        and not row.name.startswith(RESERVED_PREFIX)
+        and max(len(row.alternate), len(row.default_alternate)) <= 1
+        and all(map(_fits, (row.name, *row.alternate, *row.default_alternate)))
+    )
+
+
+def _is_valid_binding(row: StoredBinding) -> bool:
+    if row.queue_key:
+        is_valid = is_topic_name(row.queue_key) and namespace_of(row.queue_key) == row.namespace
+    else:
+        is_valid = is_short_name(row.namespace) and not row.subscription_id
+    return (
+        is_valid
+        and DEFAULT_EXCHANGE not in (row.source, row.destination)
+        and _fits(row.routing_key)
+        and len(row.arguments) <= ARGUMENT_BYTES_MAX
+    )
+
+
+def _fits(text: str) -> bool:
+    return len(text.encode()) <= ROUTING_NAME_BYTES_MAX
+
+
+def _stale(message: str) -> CatalogRefused:
+    return CatalogRefused(reason=CatalogReason.STALE, message=message)

@@ -1,0 +1,114 @@
+"""Holds the catalog's exchanges and bindings, and deletes bindings with what they connect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Protocol
+
+from cluster.controller.table import Table
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.routing.model import (
+    PREDECLARED,
+    BindingIdentity,
+    RoutingCounters,
+    StoredBinding,
+    StoredExchange,
+)
+from node.store.metadata.security.tables import SecurityTables
+from node.store.metadata.topics.model import Subscription
+
+_NONE: Mapping[int, StoredBinding] = {}
+
+
+class BindingIndex(Protocol):
+    """Indexes the bindings of one exchange. The catalog reports each change to it."""
+
+    def add(self, binding: StoredBinding) -> None: ...
+
+    def remove(self, binding: StoredBinding) -> None: ...
+
+
+class RoutingTables(SecurityTables):
+    """Extends `drop`, so that no command that deletes a queue can leave its bindings behind."""
+
+    def _clear(self) -> None:
+        super()._clear()
+        self._add(Table("routing_numbers", RoutingCounters, lambda _: 0, block_rows=1))
+        exchanges = self._add(
+            Table("routing_exchanges", StoredExchange, lambda row: row.number, block_rows=64)
+        )
+        bindings = self._add(
+            Table("routing_bindings", StoredBinding, lambda row: row.number, block_rows=64)
+        )
+        self.exchanges: Mapping[int, StoredExchange] = exchanges.rows
+        self.bindings: Mapping[int, StoredBinding] = bindings.rows
+        self.binding_by_identity: Mapping[BindingIdentity, StoredBinding] = bindings.unique(
+            lambda row: row.identity
+        )
+        self._exchange_by_name = exchanges.unique(lambda row: (row.namespace, row.name))
+        self._by_source = bindings.grouped(lambda row: (row.namespace, row.source))
+        self._by_destination = bindings.grouped(
+            lambda row: row.queue_key or (row.namespace, row.destination)
+        )
+        self._by_subscription = bindings.grouped(lambda row: row.subscription_id)
+        self.binding_bytes = 0
+        # By namespace and exchange. An index that a reader puts here is kept up to date, until
+        # the exchange has no bindings left.
+        self.binding_indexes: dict[tuple[str, str], BindingIndex] = {}
+        bindings.follow(self._binding_changed)
+
+    def _binding_changed(self, old: StoredBinding | None, new: StoredBinding | None) -> None:
+        row = old or new
+        assert row is not None
+        assert old is None or new is None, "bindings are never replaced"
+        self.binding_bytes += row.size_bytes if new else -row.size_bytes
+        source = row.namespace, row.source
+        if source not in self._by_source:
+            self.binding_indexes.pop(source, None)
+        elif (index := self.binding_indexes.get(source)) is not None:
+            (index.add if new else index.remove)(row)
+
+    def exchange(self, namespace: str, name: str) -> StoredExchange | None:
+        """Returns a stored or predeclared exchange."""
+        if (kind := PREDECLARED.get(name)) is not None:
+            return StoredExchange(namespace=namespace, name=name, kind=kind, is_durable=True)
+        return self._exchange_by_name.get((namespace, name))
+
+    def bindings_from(self, namespace: str, exchange: str) -> Mapping[int, StoredBinding]:
+        return self._by_source.get((namespace, exchange), _NONE)
+
+    def bindings_to_exchange(self, namespace: str, exchange: str) -> Mapping[int, StoredBinding]:
+        return self._by_destination.get((namespace, exchange), _NONE)
+
+    def bindings_to_queue(self, key: str) -> Mapping[int, StoredBinding]:
+        return self._by_destination.get(key, _NONE)
+
+    def routing_namespaces(self) -> list[str]:
+        """Returns the namespaces that have a stored exchange or a binding, in order."""
+        return sorted({name for name, _ in (*self._exchange_by_name, *self._by_source)})
+
+    def drop(self, row: object) -> None:
+        """Also drops the bindings that depend on the row, and the auto-delete exchanges that lose
+        their last binding. A chain of those can be too long for recursion."""
+        pending = [row]
+        while pending:
+            row = pending.pop()
+            if isinstance(row, StoredBinding) and row.number not in self.bindings:
+                continue  # Both of its ends were dropped.
+            super().drop(row)
+            pending += self._dependents(row)
+
+    def _dependents(self, row: object) -> Iterable[object]:
+        """Returns the rows to drop with `row`. Their order does not affect the outcome."""
+        match row:
+            case Subscription():
+                return self._by_subscription.get(row.subscription_id, _NONE).values()
+            case StoredObject() if row.kind == QUEUE_KIND:
+                return self.bindings_to_queue(row.name).values()
+            case StoredExchange():
+                name = row.namespace, row.name
+                return {**self.bindings_from(*name), **self.bindings_to_exchange(*name)}.values()
+            case StoredBinding() if not self.bindings_from(row.namespace, row.source):
+                source = self._exchange_by_name.get((row.namespace, row.source))
+                return (source,) if source is not None and source.is_auto_delete else ()
+        return ()

@@ -1,0 +1,178 @@
+"""Applies the catalog commands for users, tokens, ACL entries and quotas, deterministically."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata.security import commands as s
+from node.store.metadata.security.model import (
+    ACLS_MAX,
+    ACLS_PER_PRINCIPAL_MAX,
+    NAMESPACE_LIMITS,
+    PRINCIPAL_LIMITS,
+    QUOTAS_MAX,
+    TOKENS_MAX,
+    TOKENS_PER_USER_MAX,
+    USERS_MAX,
+    StoredAcl,
+    StoredQuota,
+    StoredToken,
+    StoredUser,
+    is_user_principal,
+)
+from node.store.metadata.security.tables import SecurityTables
+
+
+def add_user(tables: SecurityTables, command: s.AddUser) -> CatalogReply:
+    if (existing := tables.users.get(command.name)) is not None:
+        if existing.request_id == command.request_id:
+            return Done()
+        message = f"user {command.name} exists already"
+        return CatalogRefused(reason=CatalogReason.ALREADY_EXISTS, message=message)
+    if len(tables.users) >= USERS_MAX:
+        return _full(f"a cluster can have {USERS_MAX} users")
+    tables.put(
+        StoredUser(
+            number=tables.take_row_number(),
+            name=command.name,
+            scram_sha256=command.scram_sha256,
+            scram_sha512=command.scram_sha512,
+            is_disabled=False,
+            created_at_ms=tables.counters.wall_ms,
+            request_id=command.request_id,
+        )
+    )
+    return Done()
+
+
+def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
+    user = tables.users.get(command.name)
+    if user is None:
+        return _no_user(command.name)
+    if command.is_upgrade and not (user.imported_hash and user.import_id == command.import_id):
+        return Done()
+    if command.sets_password:
+        user = replace(
+            user,
+            scram_sha256=command.scram_sha256,
+            scram_sha512=command.scram_sha512,
+            imported_hash=command.imported_hash,
+            import_id=command.import_id,
+        )
+    if command.sets_disabled:
+        user = replace(user, is_disabled=command.is_disabled)
+    tables.put(user)
+    return Done()
+
+
+def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogReply:
+    name, request_id = command.name, command.request_id
+    if name not in tables.users:
+        if not command.scram_sha256 and not command.scram_sha512:
+            return _no_user(name)
+        add = s.AddUser(name=name, scram_sha256="", scram_sha512="", request_id=request_id)
+        if isinstance(reply := add_user(tables, add), CatalogRefused):
+            return reply
+    user = tables.users[name]
+    sha256 = command.scram_sha256 if command.sets_sha256 else user.scram_sha256
+    sha512 = command.scram_sha512 if command.sets_sha512 else user.scram_sha512
+    user = replace(user, scram_sha256=sha256, scram_sha512=sha512, imported_hash="")
+    tables.put(replace(user, import_id=request_id if sha256 or sha512 else ""))
+    return Done()
+
+
+def remove_user(tables: SecurityTables, command: s.RemoveUser) -> CatalogReply:
+    user = tables.users_by_number.get(command.number)
+    if user is None:
+        return Done()
+    for row in (user, *tables.tokens_of(user.name), *tables.acls_of(user.name)):
+        tables.drop(row)
+    if (quota := tables.quotas.get((user.name, ""))) is not None:
+        tables.drop(quota)
+    for producer in tables.producers_owned_by(user.name):
+        tables.put(replace(producer, owner=""))
+    return Done()
+
+
+def add_token(tables: SecurityTables, command: s.AddToken) -> CatalogReply:
+    if command.token_id in tables.tokens:
+        return Done()
+    if command.user not in tables.users:
+        return _no_user(command.user)
+    now_ms, own = tables.counters.wall_ms, tables.tokens_of(command.user)
+    expired = [token for token in own if 0 < token.expires_at_ms <= now_ms]
+    if not expired and (len(own) >= TOKENS_PER_USER_MAX or len(tables.tokens) >= TOKENS_MAX):
+        return _full(f"a user can have {TOKENS_PER_USER_MAX} tokens, and a cluster {TOKENS_MAX}")
+    for token in expired:
+        tables.drop(token)
+    tables.put(
+        StoredToken(
+            number=tables.take_row_number(),
+            token_id=command.token_id,
+            user=command.user,
+            secret_sha256=command.secret_sha256,
+            description=command.description,
+            created_at_ms=now_ms,
+            expires_at_ms=now_ms + command.ttl_ms if command.ttl_ms else 0,
+            signing_secret=command.signing_secret,
+        )
+    )
+    return Done()
+
+
+def remove_token(tables: SecurityTables, command: s.RemoveToken) -> CatalogReply:
+    if (token := tables.tokens.get(command.token_id)) is not None:
+        tables.drop(token)
+    return Done()
+
+
+def add_acls(tables: SecurityTables, command: s.AddAcls) -> CatalogReply:
+    rules = [rule for rule in dict.fromkeys(command.rules) if rule not in tables.acls]
+    for principal, count in Counter(rule.principal for rule in rules).items():
+        if is_user_principal(principal) and principal not in tables.users:
+            return _no_user(principal)
+        if len(tables.acls_of(principal)) + count > ACLS_PER_PRINCIPAL_MAX:
+            return _full(f"a principal can have {ACLS_PER_PRINCIPAL_MAX} ACL entries")
+    if len(tables.acls) + len(rules) > ACLS_MAX:
+        return _full(f"a cluster can have {ACLS_MAX} ACL entries")
+    for rule in rules:
+        tables.put(StoredAcl(number=tables.take_row_number(), rule=rule))
+    return Done()
+
+
+def remove_acls(tables: SecurityTables, command: s.RemoveAcls) -> CatalogReply:
+    for rule in command.rules:
+        if (row := tables.acls.get(rule)) is not None:
+            tables.drop(row)
+    return Done()
+
+
+def change_quota(tables: SecurityTables, command: s.ChangeQuota) -> CatalogReply:
+    principal, namespace = command.quota.principal, command.quota.namespace
+    if is_user_principal(principal) and principal not in tables.users:
+        return _no_user(principal)
+    old = tables.quotas.get((principal, namespace))
+    quota = replace(
+        old or StoredQuota(principal=principal, namespace=namespace),
+        **{name: getattr(command.quota, name) for name in command.limits},
+    )
+    if not any(getattr(quota, name) for name in (*PRINCIPAL_LIMITS, *NAMESPACE_LIMITS)):
+        if old is not None:
+            tables.drop(old)
+    elif old is not None:
+        tables.put(quota)
+    elif len(tables.quotas) < QUOTAS_MAX:
+        tables.put(replace(quota, number=tables.take_row_number()))
+    else:
+        return _full(f"a cluster can have {QUOTAS_MAX} quotas")
+    return Done()
+
+
+def _no_user(name: str) -> CatalogRefused:
+    return CatalogRefused(reason="USER_NOT_FOUND", message=f"there is no user {name[:200]!r}")
+
+
+def _full(message: str) -> CatalogRefused:
+    return CatalogRefused(reason=CatalogReason.QUOTA, message=f"{message} at most")

@@ -1,0 +1,128 @@
+"""Defines the catalog rows for users, tokens, ACL entries and quotas, and their limits."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+USERS_MAX = 10_000
+TOKENS_MAX = 50_000
+TOKENS_PER_USER_MAX = 100
+ACLS_MAX = 50_000
+ACLS_PER_PRINCIPAL_MAX = 1_000
+QUOTAS_MAX = 20_000
+
+DEFAULT_PRINCIPAL = "*"  # Its quota supplies the limits that a principal does not set.
+CONSUMER_GROUP_PREFIX = "consumer-group:"  # No topic pattern has a colon.
+TRANSACTIONAL_ID_PREFIX = "transactional-id:"
+PRINCIPAL_LIMITS = ("produce_bytes_per_s", "consume_bytes_per_s", "connections_max")
+NAMESPACE_LIMITS = ("partitions_max", "stored_bytes_max")
+
+
+def is_user_principal(principal: str) -> bool:
+    """Returns whether the principal names a user, as opposed to an OIDC subject or a group."""
+    return principal not in ("", DEFAULT_PRINCIPAL) and ":" not in principal
+
+
+class Action(IntEnum):
+    """Classifies requests for authorization. The numbers are those of quorumq.v1.AclAction."""
+
+    PRODUCE = 1
+    CONSUME = 2
+    DESCRIBE = 3
+    ADMIN = 4
+    # These need features.KAFKA_SECURITY.
+    CREATE = 5
+    DELETE = 6
+    READ = 7
+    DESCRIBE_CONFIGS = 8
+    IDEMPOTENT_WRITE = 9
+    ALTER = 10
+    ALTER_CONFIGS = 11
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecurityCounters:
+    """Holds the number of the next row. Numbers are never reused."""
+
+    next_row: int = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredUser:
+    """Represents a user. The verifiers are empty if it has no password or an imported hash. A
+    Kafka client can set just one of them."""
+
+    number: int
+    name: str
+    scram_sha256: str = field(repr=False)
+    scram_sha512: str = field(repr=False)
+    is_disabled: bool
+    created_at_ms: int
+    # This identifies the request that created the user, so that a retry of it succeeds.
+    request_id: str
+    # See node/api/auth/imported_hashes.py. The first login replaces it with verifiers.
+    imported_hash: str = field(default="", repr=False)
+    # This identifies an imported password, also after that replacement, or verifiers that were
+    # set one at a time.
+    import_id: str = ""
+
+    @property
+    def password_id(self) -> str:
+        """Returns a value that changes whenever a password is set, and is empty without one."""
+        return self.import_id or self.scram_sha256
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredToken:
+    """Represents an API token. `expires_at_ms` is 0 if it does not expire."""
+
+    number: int
+    token_id: str
+    user: str
+    secret_sha256: bytes = field(repr=False)
+    description: str
+    created_at_ms: int
+    expires_at_ms: int
+    # An access key has this in place of `secret_sha256`, so it never matches a bearer token.
+    signing_secret: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AclRule:
+    """Allows a principal an action. `topic` is a pattern, or empty for the whole cluster."""
+
+    principal: str
+    action: Action
+    topic: str
+    subscription: str
+
+    @property
+    def is_on_groups(self) -> bool:
+        return self.topic.startswith(CONSUMER_GROUP_PREFIX)
+
+    @property
+    def is_on_transactional_ids(self) -> bool:
+        return self.topic.startswith(TRANSACTIONAL_ID_PREFIX)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredAcl:
+    """Pairs an ACL rule with its row number."""
+
+    number: int
+    rule: AclRule
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredQuota:
+    """Holds the limits of either a principal or a namespace. A limit of 0 is not set."""
+
+    number: int = 0
+    principal: str = ""
+    namespace: str = ""
+    produce_bytes_per_s: int = 0
+    consume_bytes_per_s: int = 0
+    connections_max: int = 0
+    partitions_max: int = 0
+    stored_bytes_max: int = 0

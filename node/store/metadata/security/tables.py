@@ -1,0 +1,65 @@
+"""Stores and indexes the catalog rows for users, tokens, ACL entries and quotas."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from cluster.controller.table import Table
+from node.store.metadata.security.model import (
+    AclRule,
+    SecurityCounters,
+    StoredAcl,
+    StoredQuota,
+    StoredToken,
+    StoredUser,
+)
+from node.store.metadata.topics.tables import TopicTables
+
+Row = TypeVar("Row")
+
+
+class SecurityTables(TopicTables):
+    """Adds the security tables to the catalog. Only `put` and `drop` may change the indexes."""
+
+    def _clear(self) -> None:
+        super()._clear()
+        self._add(Table("security_numbers", SecurityCounters, lambda _: 0, block_rows=1))
+        users = self._add(Table("users", StoredUser, lambda row: row.number, block_rows=64))
+        tokens = self._add(Table("tokens", StoredToken, lambda row: row.number, block_rows=128))
+        acls = self._add(Table("user_acls", StoredAcl, lambda row: row.number, block_rows=128))
+        quotas = self._add(Table("quotas", StoredQuota, lambda row: row.number, block_rows=128))
+        self.users_by_number: Mapping[int, StoredUser] = users.rows
+        self.users: Mapping[str, StoredUser] = users.unique(lambda row: row.name)
+        self.tokens: Mapping[str, StoredToken] = tokens.unique(lambda row: row.token_id)
+        self.acls: Mapping[AclRule, StoredAcl] = acls.unique(lambda row: row.rule)
+        self.quotas: Mapping[tuple[str, str], StoredQuota] = quotas.unique(
+            lambda row: (row.principal, row.namespace)
+        )
+        self._tokens_by_user = tokens.grouped(lambda row: row.user)
+        self._acls_by_principal = acls.grouped(lambda row: row.rule.principal)
+        self._quotas_by_storage = quotas.grouped(lambda row: row.stored_bytes_max > 0)
+
+    def take_row_number(self) -> int:
+        """Allocates the number of a new user, token, ACL entry or quota."""
+        return self.take_number("next_row", of=SecurityCounters)
+
+    def tokens_of(self, user: str) -> list[StoredToken]:
+        return _by_number(self._tokens_by_user.get(user, {}))
+
+    def acls_of(self, principal: str) -> list[StoredAcl]:
+        return _by_number(self._acls_by_principal.get(principal, {}))
+
+    def namespace_quota(self, namespace: str) -> StoredQuota | None:
+        return self.quotas.get(("", namespace))
+
+    def storage_quotas(self) -> list[StoredQuota]:
+        """Returns the quotas that limit stored bytes."""
+        return _by_number(self._quotas_by_storage.get(True, {}))
+
+    def partitions_in(self, namespace: str) -> int:
+        return sum(topic.partitions for topic in self.topics_in(namespace))
+
+
+def _by_number(rows: Mapping[int, Row]) -> list[Row]:
+    return [rows[number] for number in sorted(rows)]

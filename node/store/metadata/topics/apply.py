@@ -1,0 +1,390 @@
+"""Applies the catalog commands on topics, subscriptions and producer ids, deterministically."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cluster import features
+from cluster.controller.apply_groups import (
+    create_groups,
+    delete_groups,
+    refuse_groups,
+    refuse_replication,
+)
+from cluster.controller.apply_operations import start_replication_change
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.model import identity
+from node.store.metadata.security.tables import SecurityTables
+from node.store.metadata.topics.commands import (
+    AdvanceVersion,
+    AllocateProducerIds,
+    AlterSubscription,
+    AlterTopic,
+    CreateSubscription,
+    CreateTopic,
+    DeleteSubscription,
+    DeleteTopic,
+    NamedProducerOpened,
+    OpenNamedProducer,
+    ProducerIdsAllocated,
+    RaiseReplication,
+    SetIdleMarks,
+    SubscriptionAltered,
+    SubscriptionCreated,
+    TopicAltered,
+    TopicCreated,
+    TopicReason,
+)
+from node.store.metadata.topics.model import (
+    EPOCH_MAX,
+    NAMED_PRODUCERS_MAX,
+    NUMBER_MAX,
+    PARTITIONS_PER_TOPIC_MAX,
+    PRODUCER_IDS_MAX,
+    SETTINGS_BYTES_MAX,
+    STREAMS_MAX,
+    STREAMS_PER_TOPIC_MAX,
+    SUBSCRIPTIONS_MAX,
+    SUBSCRIPTIONS_PER_TOPIC_MAX,
+    TOPICS_MAX,
+    TRANSACTIONS_TOPIC,
+    DeletedTopic,
+    NamedProducer,
+    Subscription,
+    SubscriptionKind,
+    Topic,
+    TopicCounters,
+    is_short_name,
+    is_topic_name,
+    namespace_of,
+)
+from node.store.metadata.topics.tables import TopicTables
+
+LONG_SETTINGS = CatalogRefused(
+    reason=CatalogReason.BAD_CONFIG,
+    message=f"the settings have more than {SETTINGS_BYTES_MAX} bytes",
+)
+
+
+def create_topic(tables: SecurityTables, command: CreateTopic) -> CatalogReply:
+    is_internal = (
+        command.name == TRANSACTIONS_TOPIC
+        and tables.counters.machine_version >= features.TRANSACTIONS
+    )
+    existing = tables.transactions_topic() if is_internal else tables.topic_by_name(command.name)
+    if existing is not None:
+        return _existing_topic(existing, command)
+    refused = None if is_internal else _refuse_topic(tables, command)
+    refused = refused or refuse_groups(
+        tables,
+        partitions=command.partitions,
+        replication_factor=command.replication_factor,
+        assignment=command.assignment,
+    )
+    if refused is not None:
+        return refused
+    number = tables.take_number("next_topic", of=TopicCounters)
+    topic_id = identity("t", cluster_id=tables.cluster_id, number=number)
+    group_ids = create_groups(
+        tables,
+        owner=number,
+        replication_factor=command.replication_factor,
+        assignment=command.assignment,
+    )
+    tables.put(
+        Topic(
+            number=number,
+            topic_id=topic_id,
+            name=command.name,
+            partitions=command.partitions,
+            replication_factor=command.replication_factor,
+            settings=command.settings,
+            settings_version=1,
+            created_at_ms=tables.counters.wall_ms,
+            group_ids=group_ids,
+        )
+    )
+    return TopicCreated(topic_id=topic_id, already_existed=False)
+
+
+def alter_topic(tables: TopicTables, command: AlterTopic) -> CatalogReply:
+    topic = tables.topic_by_id(command.topic_id)
+    if topic is None:
+        return unknown_topic(tables, command.topic_id)
+    factor = command.replication_factor or topic.replication_factor
+    if (topic.settings, topic.replication_factor) == (command.settings, factor):
+        return TopicAltered(settings_version=topic.settings_version, operation_id="")
+    if command.settings_version != topic.settings_version:
+        return _refused(
+            CatalogReason.STALE,
+            f"topic {topic.name} is at settings version {topic.settings_version}",
+        )
+    if len(command.settings) > SETTINGS_BYTES_MAX:
+        return LONG_SETTINGS
+    operation_id = ""
+    if factor != topic.replication_factor:
+        started = start_replication_change(tables, topic, factor)
+        if isinstance(started, CatalogRefused):
+            return started
+        operation_id = started.operation_id
+    version = topic.settings_version + 1
+    tables.put(
+        replace(
+            topic,
+            settings=command.settings,
+            settings_version=version,
+            replication_factor=factor,
+        )
+    )
+    return TopicAltered(settings_version=version, operation_id=operation_id)
+
+
+def may_raise_replication(tables: TopicTables, topic: Topic, factor: int) -> bool:
+    # A restore or a growth has placed its partitions for the present factor.
+    if factor <= topic.replication_factor or topic.is_hidden or topic.pending_partitions:
+        return False
+    added = (factor - topic.replication_factor) * len(topic.group_ids)
+    return refuse_replication(tables, factor, added=added) is None
+
+
+def raise_replication(tables: TopicTables, command: RaiseReplication) -> CatalogReply:
+    """Starts no operations, because thousands of topics would fill their list for a day."""
+    factor = command.replication_factor
+    for topic_id, version in zip(command.topic_ids, command.settings_versions, strict=False):
+        topic = tables.topic_by_id(topic_id)
+        if topic is None or topic.settings_version != version:
+            continue
+        if may_raise_replication(tables, topic, factor):
+            # The new settings version makes an alteration that carries the old factor stale.
+            tables.put(replace(topic, replication_factor=factor, settings_version=version + 1))
+    return Done()
+
+
+def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
+    topic = tables.topic_by_id(command.topic_id)
+    if topic is None:
+        if tables.was_deleted(command.topic_id):
+            return Done()
+        return unknown_topic(tables, command.topic_id)
+    delete_groups(tables, topic)
+    for row in tables.objects_of_topic(topic.topic_id):
+        tables.drop(row)
+    for subscription in tables.subscriptions_of(topic.number):
+        _drop_subscription(tables, subscription)
+    tables.drop(topic)
+    tables.put(DeletedTopic(number=topic.number, topic_id=topic.topic_id, name=topic.name))
+    return Done()
+
+
+def create_subscription(tables: TopicTables, command: CreateSubscription) -> CatalogReply:
+    topic = tables.topic_by_id(command.topic_id)
+    if topic is None:
+        return unknown_topic(tables, command.topic_id)
+    existing = tables.subscription_by_name(topic.number, command.name)
+    if existing is not None:
+        if (existing.kind, existing.settings) == (command.kind, command.settings):
+            return SubscriptionCreated(
+                subscription_id=existing.subscription_id, already_existed=True
+            )
+        return _refused(
+            CatalogReason.ALREADY_EXISTS, f"subscription {command.name} has other settings"
+        )
+    if (refused := refuse_subscription(tables, topic.number, command)) is not None:
+        return refused
+    number = tables.take_number("next_subscription", of=TopicCounters)
+    subscription_id = identity("s", cluster_id=tables.cluster_id, number=number)
+    tables.put(
+        Subscription(
+            number=number,
+            subscription_id=subscription_id,
+            topic=topic.number,
+            name=command.name,
+            kind=command.kind,
+            settings=command.settings,
+            settings_version=1,
+            start=command.start,
+            created_at_ms=tables.counters.wall_ms,
+        )
+    )
+    return SubscriptionCreated(subscription_id=subscription_id, already_existed=False)
+
+
+def refuse_subscription(
+    tables: TopicTables, topic: int, command: CreateSubscription
+) -> CatalogRefused | None:
+    """Returns a refusal if the subscription cannot be added to the topic with this number."""
+    if not is_short_name(command.name):
+        return _refused(TopicReason.BAD_NAME, f"not a subscription name: {command.name[:200]!r}")
+    if max(len(command.settings), len(command.start)) > SETTINGS_BYTES_MAX:
+        return LONG_SETTINGS
+    for name, limit, count in subscription_limits(tables, topic, command.kind):
+        if count >= limit:
+            return _refused(CatalogReason.QUOTA, f"the limit {name}_max of {limit} is reached")
+    return None
+
+
+def subscription_limits(
+    tables: TopicTables, topic: int, kind: SubscriptionKind
+) -> list[tuple[str, int, int]]:
+    """Returns the name, value and present use of each limit on a new subscription of a topic."""
+    is_by_kind = tables.counters.machine_version >= features.MANY_GROUPS
+    kinds = [kind] if is_by_kind else list(SubscriptionKind)
+    of_topic = sum(tables.count_subscriptions(one, topic) for one in kinds)
+    total = sum(map(tables.count_subscriptions, kinds))
+    if is_by_kind and kind is SubscriptionKind.STREAM:
+        return [
+            ("streams_per_topic", STREAMS_PER_TOPIC_MAX, of_topic),
+            ("streams", STREAMS_MAX, total),
+        ]
+    return [
+        ("subscriptions_per_topic", SUBSCRIPTIONS_PER_TOPIC_MAX, of_topic),
+        ("subscriptions", SUBSCRIPTIONS_MAX, total),
+    ]
+
+
+def alter_subscription(tables: TopicTables, command: AlterSubscription) -> CatalogReply:
+    old = tables.subscription_by_id(command.subscription_id)
+    if old is None:
+        return _refused(TopicReason.SUBSCRIPTION_NOT_FOUND, f"no {command.subscription_id}")
+    if old.settings == command.settings:
+        return SubscriptionAltered(settings_version=old.settings_version)
+    if command.settings_version != old.settings_version:
+        return _refused(
+            CatalogReason.STALE, f"{old.name} is at settings version {old.settings_version}"
+        )
+    if len(command.settings) > SETTINGS_BYTES_MAX:
+        return LONG_SETTINGS
+    version = old.settings_version + 1
+    tables.put(replace(old, settings=command.settings, settings_version=version))
+    return SubscriptionAltered(settings_version=version)
+
+
+def delete_subscription(tables: TopicTables, command: DeleteSubscription) -> CatalogReply:
+    old = tables.subscription_by_id(command.subscription_id)
+    if old is None:
+        return _refused(TopicReason.SUBSCRIPTION_NOT_FOUND, f"no {command.subscription_id}")
+    topic = tables.topic(old.topic)
+    assert topic is not None, f"{old.subscription_id} has no topic"
+    for row in tables.objects_of_topic(topic.topic_id):
+        if row.subscription_id == old.subscription_id:
+            tables.drop(row)
+    _drop_subscription(tables, old)
+    return Done()
+
+
+def set_idle_marks(tables: TopicTables, command: SetIdleMarks) -> CatalogReply:
+    for mark in command.marks:
+        if mark.digest and tables.subscription(mark.subscription) is not None:
+            tables.put(mark)
+        elif (old := tables.idle_marks.get(mark.subscription)) is not None:
+            tables.drop(old)
+    return Done()
+
+
+def _drop_subscription(tables: TopicTables, row: Subscription) -> None:
+    if (mark := tables.idle_marks.get(row.number)) is not None:
+        tables.drop(mark)
+    tables.drop(row)
+
+
+def allocate_producer_ids(tables: TopicTables, command: AllocateProducerIds) -> CatalogReply:
+    if not 1 <= command.count <= PRODUCER_IDS_MAX:
+        return _refused(
+            CatalogReason.BAD_REQUEST, f"count {command.count} not in 1..{PRODUCER_IDS_MAX}"
+        )
+    if tables.numbers.next_producer_id + command.count > NUMBER_MAX:
+        return _refused(CatalogReason.QUOTA, "producer ids are used up")
+    first = tables.take_number("next_producer_id", command.count, of=TopicCounters)
+    return ProducerIdsAllocated(first=first, count=command.count)
+
+
+def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> CatalogReply:
+    known = tables.producer(command.name)
+    if known is None and not is_topic_name(command.name):
+        return _refused(TopicReason.BAD_NAME, f"not a producer name: {command.name[:200]!r}")
+    if known is None and tables.producer_count >= NAMED_PRODUCERS_MAX:
+        return _refused(
+            CatalogReason.QUOTA,
+            f"the cluster has {NAMED_PRODUCERS_MAX} named producers, the maximum",
+        )
+    owner = known.owner if known is not None else ""
+    if command.owner and owner not in ("", command.owner) and not command.takes_over:
+        return _refused(
+            TopicReason.PERMISSION_DENIED,
+            f"the producer name {command.name} belongs to another principal",
+        )
+    if known is not None and known.epoch < EPOCH_MAX:
+        producer_id, epoch = known.producer_id, known.epoch + 1
+    elif tables.numbers.next_producer_id < NUMBER_MAX:
+        producer_id, epoch = tables.take_number("next_producer_id", of=TopicCounters), 1
+    else:
+        return _refused(CatalogReason.QUOTA, "producer ids are used up")
+    if known is not None:
+        tables.drop(known)  # The name gets a new id if its epochs are exhausted.
+    tables.put(
+        NamedProducer(
+            producer_id=producer_id,
+            name=command.name,
+            epoch=epoch,
+            opened_at_ms=tables.counters.wall_ms,
+            owner=command.owner or owner,
+        )
+    )
+    return NamedProducerOpened(producer_id=producer_id, epoch=epoch)
+
+
+def advance_version(tables: TopicTables, command: AdvanceVersion) -> CatalogReply:
+    tables.put(tables.counters)
+    return Done()
+
+
+def _existing_topic(topic: Topic, command: CreateTopic) -> CatalogReply:
+    stored = (topic.partitions, topic.replication_factor, topic.settings)
+    if stored == (command.partitions, command.replication_factor, command.settings):
+        return TopicCreated(topic_id=topic.topic_id, already_existed=True)
+    return _refused(CatalogReason.ALREADY_EXISTS, f"topic {topic.name} has other settings")
+
+
+def _refuse_topic(tables: SecurityTables, command: CreateTopic) -> CatalogRefused | None:
+    if not is_topic_name(command.name):
+        return _refused(TopicReason.BAD_NAME, f"not a topic name: {command.name[:401]!r}")
+    if tables.hidden_topic(command.name) is not None:
+        return _refused(
+            CatalogReason.OPERATION_CONFLICT,
+            f"topic {command.name} is being restored from a backup; complete the restore, or end"
+            " it with `quorumq backup abort`",
+        )
+    if not 1 <= command.partitions <= PARTITIONS_PER_TOPIC_MAX:
+        return _refused(
+            CatalogReason.BAD_CONFIG, f"partitions is not within 1 to {PARTITIONS_PER_TOPIC_MAX}"
+        )
+    if len(command.settings) > SETTINGS_BYTES_MAX:
+        return LONG_SETTINGS
+    if tables.topic_count >= TOPICS_MAX:
+        return _refused(CatalogReason.QUOTA, f"the cluster has {TOPICS_MAX} topics, the maximum")
+    return refuse_over_quota(tables, command.name, command.partitions)
+
+
+def refuse_over_quota(tables: SecurityTables, topic_name: str, added: int) -> CatalogRefused | None:
+    """Returns a refusal if the added partitions would exceed the quota of the topic's namespace."""
+    namespace = namespace_of(topic_name)
+    quota = tables.namespace_quota(namespace)
+    if quota is not None and quota.partitions_max:
+        used = tables.partitions_in(namespace)
+        if used + added > quota.partitions_max:
+            return _refused(
+                CatalogReason.QUOTA,
+                f"namespace {namespace} has {used} partitions, and its quota is"
+                f" {quota.partitions_max}",
+            )
+    return None
+
+
+def unknown_topic(tables: TopicTables, topic_id: str) -> CatalogRefused:
+    if tables.was_deleted(topic_id):
+        return _refused(TopicReason.TOPIC_REPLACED, f"topic {topic_id} was deleted")
+    return _refused(TopicReason.TOPIC_NOT_FOUND, f"there is no topic {topic_id}")
+
+
+def _refused(reason: CatalogReason | TopicReason, message: str) -> CatalogRefused:
+    return CatalogRefused(reason=reason, message=message)

@@ -1,0 +1,190 @@
+"""Defines the catalog commands on topics, subscriptions and producers, and their replies.
+
+As in cluster/controller/commands.py, an absent value is 0, "" or (). A command that may be retried
+is either idempotent or harmless when repeated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from cluster.controller.commands import CatalogCommand, CatalogReply
+from node.store.metadata.topics.model import IdleMark, SubscriptionKind
+
+
+class TopicReason(StrEnum):
+    """Adds to `CatalogReason`. The values are also the reasons of the public errors."""
+
+    BAD_NAME = "BAD_NAME"
+    PERMISSION_DENIED = "PERMISSION_DENIED"
+    TOPIC_NOT_FOUND = "TOPIC_NOT_FOUND"
+    TOPIC_REPLACED = "TOPIC_REPLACED"
+    SUBSCRIPTION_NOT_FOUND = "SUBSCRIPTION_NOT_FOUND"
+
+
+# Commands
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CreateTopic(CatalogCommand):
+    """Creates a topic. A repeat with equal settings returns the existing one.
+
+    `assignment` lists `replication_factor` node ids for each partition in order. The first node of
+    each partition is its preferred leader (see `placement.assign`).
+    """
+
+    name: str
+    partitions: int
+    replication_factor: int
+    settings: bytes
+    assignment: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AlterTopic(CatalogCommand):
+    """Replaces the settings, and the replication factor unless it is 0, provided that
+    `settings_version` is still current. A repeat changes nothing."""
+
+    topic_id: str
+    settings_version: int
+    settings: bytes
+    replication_factor: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RaiseReplication(CatalogCommand):
+    """Raises the replication factor of each topic that still has its entry of `settings_versions`,
+    if the cluster allows it. A repeat changes nothing."""
+
+    topic_ids: tuple[str, ...]
+    settings_versions: tuple[int, ...]
+    replication_factor: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BeginGrowth(CatalogCommand):
+    """Notes that the topic is to have this many partitions, unless it has them or is growing.
+
+    The `assignment` of the added partitions is only checked.
+    """
+
+    topic_id: str
+    partitions: int
+    assignment: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FinishGrowth(CatalogCommand):
+    """Adds the pending partitions, once all others are fenced for `partition_epoch`. A repeat
+    changes nothing."""
+
+    topic_id: str
+    partition_epoch: int
+    boundary_offsets: tuple[int, ...]
+    assignment: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeleteTopic(CatalogCommand):
+    """Deletes a topic with its groups. A repeat succeeds."""
+
+    topic_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CreateSubscription(CatalogCommand):
+    """Creates a subscription. A repeat with equal kind and settings returns the existing one."""
+
+    topic_id: str
+    name: str
+    kind: SubscriptionKind
+    settings: bytes
+    start: bytes = b""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AlterSubscription(CatalogCommand):
+    subscription_id: str
+    settings_version: int
+    settings: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeleteSubscription(CatalogCommand):
+    """Deletes a subscription. A repeat is refused with SUBSCRIPTION_NOT_FOUND."""
+
+    subscription_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SetIdleMarks(CatalogCommand):
+    """Stores the marks of the subscriptions that still exist. An empty digest removes a mark."""
+
+    marks: tuple[IdleMark, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AllocateProducerIds(CatalogCommand):
+    """Allocates a block of ids to one node. A repeat allocates another, and wastes the first."""
+
+    count: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AdvanceVersion(CatalogCommand):
+    """Raises the catalog version and changes nothing else. It is never proposed: `quorumq migrate`
+    writes it in place of a command that no longer exists."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OpenNamedProducer(CatalogCommand):
+    """Returns the name's producer id and increments its epoch. A repeat harmlessly does so again.
+
+    `owner` claims the name for a principal, and is refused if another one has it, unless
+    `takes_over` is set. Without an owner, the name opens in any case and keeps its owner.
+    """
+
+    name: str
+    owner: str = ""
+    takes_over: bool = False
+
+
+# Replies
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicCreated(CatalogReply):
+    topic_id: str
+    already_existed: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicAltered(CatalogReply):
+    """`operation_id` is empty unless replicas have to be moved."""
+
+    settings_version: int
+    operation_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubscriptionCreated(CatalogReply):
+    subscription_id: str
+    already_existed: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubscriptionAltered(CatalogReply):
+    settings_version: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProducerIdsAllocated(CatalogReply):
+    first: int
+    count: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NamedProducerOpened(CatalogReply):
+    producer_id: int
+    epoch: int

@@ -1,0 +1,52 @@
+"""Maps the names of other protocols, such as `celery@host`, to valid topic names and back."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from contextlib import suppress
+from functools import lru_cache
+
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.topics.model import is_short_name
+
+NAME_BYTES_MAX = 1_000
+DEAD_LETTER_QUEUE = "ActiveMQ.DLQ"  # of JMS and STOMP clients, in each namespace
+
+_ESCAPED, _HASHED = ".esc", ".sha"
+_LENGTH_MAX = 200
+_UNSAFE_BYTE = re.compile(rb"\A_|[^A-Za-z0-9_-]")
+_ESCAPED_BYTE = re.compile(rb"\.([0-9A-F]{2})")
+
+
+@lru_cache(maxsize=4_096)
+def escape(name: str) -> str:
+    """Returns a valid name without a namespace, which no other input maps to.
+
+    A valid name stays as it is, unless it begins with `_` or has one of the two reserved suffixes.
+    In other names each unsafe byte becomes `.XX`, and the suffix is `.esc`. If that is too long,
+    its end is replaced by a hash and `.sha`. The beginning is kept, so that ACL prefixes match.
+    Raises RequestRefused BAD_NAME.
+    """
+    if is_short_name(name) and not name.startswith("_") and not name.endswith((_ESCAPED, _HASHED)):
+        return name
+    data = b""
+    with suppress(UnicodeEncodeError):
+        data = name.encode()
+    if not 1 <= len(data) <= NAME_BYTES_MAX:
+        raise RequestRefused("BAD_NAME", f"a name must have 1 to {NAME_BYTES_MAX} bytes of UTF-8")
+    escaped = _UNSAFE_BYTE.sub(lambda byte: b".%02X" % ord(byte[0]), data).decode()
+    if len(escaped) + len(_ESCAPED) <= _LENGTH_MAX:
+        return escaped + _ESCAPED
+    suffix = f".{hashlib.sha256(data).hexdigest()}{_HASHED}"
+    return escaped[: _LENGTH_MAX - len(suffix)] + suffix
+
+
+def unescape(escaped: str) -> str | None:
+    """Reverses `escape`. Returns None for a hashed name, and for one that it never returns."""
+    name = escaped
+    if escaped.endswith(_ESCAPED):
+        data = escaped.removesuffix(_ESCAPED).encode()
+        data = _ESCAPED_BYTE.sub(lambda match: bytes.fromhex(match[1].decode()), data)
+        name = data.decode(errors="replace")
+    return name if name and escape(name) == escaped else None

@@ -1,0 +1,341 @@
+"""Validates, stores and interprets the settings of a subscription (`SubscriptionConfig`).
+
+Unsupported settings are rejected by name, so that no client relies on one that would be ignored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from functools import lru_cache
+
+from node.base.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
+from node.base.filters.selector import SelectorError, compile_selector
+from node.base.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
+from node.base.rpc.errors import RequestRefused, check_within, not_enabled
+from node.base.rpc.field_masks import refuse_unknown_fields
+from node.store.metadata.partition_router import full_name
+from node.store.metadata.topics.model import SUBSCRIPTIONS_MAX
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import (
+    QUEUE_OVERFLOW_REJECT_PUBLISH,
+    QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
+    QueueConfig,
+)
+
+REVOKE_TIMEOUT_MS = 10_000
+LEASED_RECORDS_MAX = 1_000_000  # the upper bound of the setting `leased_records_max`
+_LEASE_MS_MIN, _LEASE_MS_MAX = 1_000, 43_200_000
+_YEAR_MS = 31_536_000_000
+IDLE_EXPIRY_MS_MIN, IDLE_EXPIRY_MS_MAX = 5_000, _YEAR_MS
+
+# The defaults that do not depend on other settings, by kind of subscription.
+_DEFAULTS: dict[int, dict[str, int]] = {
+    pb.SUBSCRIPTION_KIND_STREAM: {"revoke_timeout_ms": REVOKE_TIMEOUT_MS, "idle_expiry_ms": 0},
+    pb.SUBSCRIPTION_KIND_QUEUE: {
+        "idle_expiry_ms": 0,
+        "lease_ms": 0,
+        "retry_delay_ms": 1_000,
+        "retry_delay_ms_max": 60_000,
+        "leased_records_max": 100_000,
+    },
+}
+_MAXIMA = {
+    "revoke_timeout_ms": 300_000,
+    "lease_ms": _LEASE_MS_MAX,
+    "failed_attempts_max": 10_000,
+    "retry_delay_ms": _YEAR_MS,
+    "retry_delay_ms_max": _YEAR_MS,
+    "leased_records_max": LEASED_RECORDS_MAX,
+    "idle_expiry_ms": IDLE_EXPIRY_MS_MAX,
+    "lease_total_ms_max": _LEASE_MS_MAX,
+}
+_FAILED_ATTEMPTS_MAX = 20  # the default if there is a dead-letter topic
+_OFF_WHEN_EMPTY = (
+    "subject_filter",
+    "ordered_by_key",
+    "single_active_consumer",
+    "filter",
+    "tenant_header",
+    "dead_letter_expired",
+    "accept_late_acks",
+    "count_every_delivery",
+    "lease_total_ms_max",
+    "message_groups",
+    "selector",
+)
+
+
+DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
+
+
+@dataclass(frozen=True, slots=True)
+class QueueRules:
+    """Holds the settings of a declared queue that its leader enforces. None means no limit."""
+
+    auto_delete: bool
+    priority_max: int
+    overflow: int
+    message_ttl_ms: int | None
+    idle_expiry_ms: int | None
+    length_max: int | None
+    length_bytes_max: int | None
+    dead_letter_exchange: str | None
+    dead_letter_routing_key: str | None
+
+    @property
+    def has_length_limit(self) -> bool:
+        return self.length_max is not None or self.length_bytes_max is not None
+
+    @property
+    def rejects_overflow(self) -> bool:
+        rejecting = QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+        return self.overflow in rejecting and self.has_length_limit
+
+    @property
+    def drops_head(self) -> bool:
+        return self.has_length_limit and not self.rejects_overflow
+
+    @property
+    def needs_rows(self) -> bool:
+        """Whether even plain records must be classified into waiting rows."""
+        return self.message_ttl_ms is not None or self.priority_max > 0 or self.drops_head
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether the leader must act promptly even while the queue has no consumer."""
+        timed = self.message_ttl_ms, self.idle_expiry_ms, self.dead_letter_exchange
+        return self.auto_delete or self.has_length_limit or timed != (None, None, None)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueSettings:
+    """Holds the fields of a queue's `SubscriptionConfig` that partition leaders need."""
+
+    lease_ms: int
+    failed_attempts_max: int
+    retry_delay_ms: int
+    retry_delay_ms_max: int
+    dead_letter_topic: str
+    leased_records_max: int
+    subject_filter: str
+    ordered_by_key: bool
+    single_active_consumer: bool
+    filter: str
+    tenant_header: str
+    dead_letter_expired: bool
+    accept_late_acks: bool
+    count_every_delivery: bool
+    lease_total_ms_max: int
+    message_groups: bool
+    selector: str
+    rules: QueueRules | None = None  # of a queue that DeclareQueue created
+
+    @property
+    def gives_up_expired(self) -> bool:
+        """Whether expired records become dead letters."""
+        has_exchange = self.rules is not None and self.rules.dead_letter_exchange is not None
+        return self.dead_letter_expired or has_exchange
+
+    @property
+    def delay_ms(self) -> int | None:
+        """The TTL of a delay queue, which passes expired records to an exchange, or else None."""
+        if self.rules is None or self.rules.dead_letter_exchange is None:
+            return None
+        return self.rules.message_ttl_ms
+
+    def retry_after_ms(self, failed_attempts: int) -> int:
+        """Returns the retry delay without jitter, which doubles with each earlier failure."""
+        return min(self.retry_delay_ms << min(failed_attempts, 40), self.retry_delay_ms_max)
+
+
+_QUEUE_FIELDS = tuple(field.name for field in fields(QueueSettings) if field.name != "rules")
+_FIELDS = {
+    pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
+    pb.SUBSCRIPTION_KIND_QUEUE: ("idle_expiry_ms", *_QUEUE_FIELDS, *DECLARED_FIELDS),
+}
+
+
+def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
+    """Raises RequestRefused BAD_CONFIG or FEATURE_NOT_ENABLED unless `config` suits `topic`."""
+    refuse_unknown_fields(config, "config")
+    if config.kind == pb.SUBSCRIPTION_KIND_UNSPECIFIED:
+        raise bad_config("config.kind", "is required: STREAM or QUEUE")
+    known = _FIELDS.get(config.kind)
+    if known is None:
+        raise not_enabled(f"kind_{config.kind}")
+    for field, value in config.ListFields():
+        if field.name == "kind" or (field.name in _OFF_WHEN_EMPTY and not value):
+            continue
+        name = f"config.{field.name}"
+        if field.name not in known:
+            kind = pb.SubscriptionKind.Name(config.kind).removeprefix("SUBSCRIPTION_KIND_")
+            raise bad_config(name, f"is no setting of a subscription of kind {kind}")
+        if field.name in _MAXIMA and not 0 <= value <= _MAXIMA[field.name]:
+            raise bad_config(name, f"{value} is not within 0 to {_MAXIMA[field.name]}")
+    for name in ("lease_ms", "lease_total_ms_max"):
+        if 0 < (value := getattr(config, name)) < _LEASE_MS_MIN:
+            raise bad_config(f"config.{name}", f"{value} is below {_LEASE_MS_MIN}")
+    if config.accept_late_acks and config.ordered_by_key:
+        raise bad_config("config.accept_late_acks", "cannot be combined with ordered_by_key")
+    if 0 < config.idle_expiry_ms < IDLE_EXPIRY_MS_MIN:
+        text = f"{config.idle_expiry_ms} is below {IDLE_EXPIRY_MS_MIN}"
+        raise bad_config("config.idle_expiry_ms", text)
+    if config.HasField("leased_records_max") and not config.leased_records_max:
+        raise bad_config("config.leased_records_max", "0 would lease nothing")
+    if config.tenant_header and config.ordered_by_key:
+        raise bad_config("config.tenant_header", "does not go together with ordered_by_key")
+    if len(config.tenant_header.encode()) > HEADER_NAME_BYTES_MAX:
+        raise bad_config("config.tenant_header", f"is longer than {HEADER_NAME_BYTES_MAX} bytes")
+    if len(config.subject_filter.encode()) > SUBJECT_BYTES_MAX:
+        raise bad_config("config.subject_filter", f"is longer than {SUBJECT_BYTES_MAX} bytes")
+    if config.dead_letter_topic:
+        _check_dead_letter_topic(config.dead_letter_topic, topic)
+    elif config.dead_letter_expired:
+        raise bad_config("config.dead_letter_expired", "needs a dead_letter_topic")
+    if config.filter:
+        _check_filter(config.filter)
+    for name in ("ordered_by_key", "tenant_header") if config.message_groups else ():
+        if getattr(config, name):
+            raise bad_config("config.message_groups", f"cannot be combined with {name}")
+    check_selector_setting(config.selector)
+
+
+def check_selector_setting(text: str) -> None:
+    """Raises RequestRefused BAD_CONFIG unless the text is empty or a selector."""
+    try:
+        if text:
+            compile_selector(text)
+    except SelectorError as error:
+        raise bad_config("config.selector", str(error)) from error
+
+
+def uses_selection(config: pb.SubscriptionConfig) -> bool:
+    """Returns whether the settings need `features.SELECTORS` or `features.MESSAGE_GROUPS`."""
+    return bool(config.selector or config.message_groups)
+
+
+def uses_lease_options(config: pb.SubscriptionConfig) -> bool:
+    """Returns whether the settings need `features.LEASE_OPTIONS`."""
+    return bool(config.accept_late_acks or config.count_every_delivery or config.lease_total_ms_max)
+
+
+def _check_filter(expression: str) -> None:
+    if len(expression.encode()) > FILTER_BYTES_MAX:
+        raise bad_config("config.filter", f"is longer than {FILTER_BYTES_MAX} bytes")
+    try:
+        record_filter(expression)
+    except FilterError as error:
+        raise bad_config("config.filter", str(error)) from error
+
+
+def with_stored_filter(config: pb.SubscriptionConfig, current: bytes) -> pb.SubscriptionConfig:
+    """Returns a checked `config` with its filter in stored form. Raises RequestRefused BAD_CONFIG.
+
+    `current` holds the subscription's stored settings, if it exists. A filter that is stored there
+    keeps its text and meaning, so programs can declare their subscriptions again after an upgrade.
+    """
+    if config.filter in ("", pb.SubscriptionConfig.FromString(current).filter):
+        return config
+    result = pb.SubscriptionConfig()
+    result.CopyFrom(config)
+    try:
+        result.filter = stored_form(config.filter)
+    except FilterError as error:
+        raise bad_config("config.filter", str(error)) from error
+    _check_filter(result.filter)  # it may have become longer or more deeply nested
+    return result
+
+
+def check_lease(field: str, lease_ms: int) -> None:
+    """Raises RequestRefused if the duration of a timed lease is out of range."""
+    check_within(field, lease_ms, _LEASE_MS_MIN, _LEASE_MS_MAX)
+
+
+def _check_dead_letter_topic(name: str, topic: str) -> None:
+    """Validates the name only, because the topic need not exist yet."""
+    field = "config.dead_letter_topic"
+    try:
+        full = full_name(name)
+    except RequestRefused as refused:
+        text = f"{refused.error.message}. Dead letters could never be stored there"
+        raise bad_config(field, text) from refused
+    if full == full_name(topic):
+        text = "is the subscription's own topic, which would deliver them again. Name another one"
+        raise bad_config(field, text)
+
+
+def stored(config: pb.SubscriptionConfig) -> bytes:
+    """Serializes the explicit fields for the catalog, which stores the kind separately."""
+    kept = pb.SubscriptionConfig()
+    kept.CopyFrom(config)
+    kept.ClearField("kind")
+    return kept.SerializeToString(deterministic=True)
+
+
+def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
+    """Returns the effective settings. Those of other kinds of subscription stay unset."""
+    config = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(kind))
+    config.MergeFromString(settings)
+    for name, value in _DEFAULTS[kind].items():
+        if not config.HasField(name):
+            setattr(config, name, value)
+    if kind == pb.SUBSCRIPTION_KIND_QUEUE and not config.HasField("failed_attempts_max"):
+        config.failed_attempts_max = _FAILED_ATTEMPTS_MAX if config.dead_letter_topic else 0
+    return config
+
+
+@lru_cache(maxsize=SUBSCRIPTIONS_MAX)  # Leaders call this on every tick.
+def queue_settings(settings: bytes) -> QueueSettings:
+    """Parses the stored settings of a queue subscription."""
+    config = with_defaults(pb.SUBSCRIPTION_KIND_QUEUE, settings)
+    values = {name: getattr(config, name) for name in _QUEUE_FIELDS}
+    rules = _rules_of(effective_config(config)) if config.HasField("declared") else None
+    return QueueSettings(**values, rules=rules)
+
+
+def effective_config(config: pb.SubscriptionConfig) -> QueueConfig:
+    """Returns the declared settings of a queue, with those of its policy in their place."""
+    effective = QueueConfig()
+    effective.CopyFrom(config.declared)
+    effective.MergeFrom(config.policy)
+    return effective
+
+
+def _rules_of(config: QueueConfig) -> QueueRules:
+    given = {field.name: value for field, value in config.ListFields()}
+    return QueueRules(
+        auto_delete=config.auto_delete,
+        priority_max=config.priority_max,
+        overflow=config.overflow,
+        message_ttl_ms=given.get("message_ttl_ms"),
+        idle_expiry_ms=given.get("idle_expiry_ms"),
+        length_max=given.get("length_max"),
+        length_bytes_max=given.get("length_bytes_max"),
+        dead_letter_exchange=given.get("dead_letter_exchange"),
+        dead_letter_routing_key=given.get("dead_letter_routing_key"),
+    )
+
+
+def refuse_declared_fields(config: pb.SubscriptionConfig, current: pb.SubscriptionConfig) -> None:
+    """Raises RequestRefused BAD_CONFIG if `config` changes what only DeclareQueue may set."""
+    for name in DECLARED_FIELDS:
+        is_same = getattr(config, name) == getattr(current, name)
+        if not is_same or config.HasField(name) != current.HasField(name):
+            raise bad_config(f"config.{name}", "can be set only by DeclareQueue")
+
+
+def revoke_timeout_ms(settings: bytes) -> int:
+    """Returns the revoke timeout from the stored settings of a stream subscription."""
+    return with_defaults(pb.SUBSCRIPTION_KIND_STREAM, settings).revoke_timeout_ms
+
+
+@lru_cache(maxsize=1_024)
+def idle_expiry_ms(settings: bytes) -> int:
+    """Returns the idle expiry from the stored settings of any subscription, or 0 for never."""
+    return pb.SubscriptionConfig.FromString(settings).idle_expiry_ms
+
+
+def bad_config(field: str, description: str) -> RequestRefused:
+    return RequestRefused(
+        "BAD_CONFIG", f"{field}: {description}", violations=[(field, description)]
+    )

@@ -1,0 +1,158 @@
+"""Validates and interprets the settings of a topic (`TopicConfig`).
+
+The catalog stores only the explicit fields, serialized. This module adds the defaults, and derives
+the settings for ingest, for the partition state machines and for retention.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+from cluster.controller.model import REPLICATION_FACTOR_MAX
+from node.base.records.ingest import BYTES_LIMIT, FEATURE_LEVELS, BatchLimits, features_at
+from node.partition import commands
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
+from quorumq.v1 import admin_pb2 as pb
+
+FEATURE_LEVEL = len(FEATURE_LEVELS)  # the highest that this node supports
+
+_YEAR_MS = 31_536_000_000
+
+# For each field: the minimum, the maximum, and whether 0 is also allowed, to mean "no limit".
+_RANGES: dict[str, tuple[int, int, bool]] = {
+    "partitions": (1, PARTITIONS_PER_TOPIC_MAX, False),
+    "replication_factor": (1, REPLICATION_FACTOR_MAX, False),
+    "retention_bytes": (1_048_576, 2**53 - 1, True),
+    "retention_ms": (1_000, 2**53 - 1, True),
+    "record_bytes_max": (1, BYTES_LIMIT, False),
+    "batch_bytes_max": (1, BYTES_LIMIT, False),
+    "dedup_window_count": (0, 10_000_000, False),
+    "dedup_overflow": (1, 2, True),
+    "dedup_window_ms": (1_000, 604_800_000, True),
+    "producer_expiry_ms": (3_600_000, _YEAR_MS, False),
+    "retention_consumed": (0, 1, False),
+    "retention_keeps_backlog": (0, 1, False),
+    "feature_level": (1, 1, False),  # The maximum is the level that all nodes support.
+    "compaction": (0, 1, False),
+    "compaction_lag_ms": (0, 2**53 - 1, False),
+    "tombstone_retention_ms": (0, 2**53 - 1, False),
+}
+_LIMITS, _MACHINE = BatchLimits(), commands.Settings()
+_DEFAULTS: dict[str, int] = {
+    "partitions": 1,
+    "retention_bytes": 0,
+    "retention_ms": 0,
+    "retention_consumed": False,
+    "record_bytes_max": _LIMITS.record_bytes_max,
+    "dedup_window_count": _MACHINE.dedup_window_count,
+    "dedup_overflow": _MACHINE.dedup_overflow,
+    "dedup_window_ms": _MACHINE.dedup_window_ms,
+    "producer_expiry_ms": _MACHINE.producer_expiry_ms,
+    "feature_level": 1,
+    "compaction": False,
+    "compaction_lag_ms": 0,
+    "tombstone_retention_ms": commands.DAY_MS,
+}
+FIELDS = tuple(_RANGES)
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSettings:
+    """Implements `MaintenanceSettings` of node/store/replica. A limit of 0 means no limit."""
+
+    limits: BatchLimits
+    machine: commands.Settings
+    retention_bytes: int
+    retention_ms: int
+    retention_consumed: bool
+    retention_keeps_backlog: bool
+    compaction: bool
+    compaction_lag_ms: int
+    tombstone_retention_ms: int
+
+
+def feature_level_of(catalog: TopicCatalog) -> int:
+    """Returns the highest level that all nodes support. Every node supports level 1."""
+    return max(1, catalog.counters.feature_level)
+
+
+def violations(config: pb.TopicConfig, *, feature_level_max: int) -> list[tuple[str, str]]:
+    """Returns the name and a description of each invalid field."""
+    found = []
+    for name, (least, most, or_zero) in _RANGES.items():
+        if not config.HasField(name):
+            continue
+        value = getattr(config, name)
+        if name == "feature_level":
+            most = feature_level_max
+        if not (least <= value <= most or (or_zero and value == 0)):
+            zero = ", or 0" if or_zero else ""
+            found.append((f"config.{name}", f"{value} is not within {least} to {most}{zero}"))
+    full = with_defaults(config)
+    if not found and full.batch_bytes_max < full.record_bytes_max:
+        found.append(
+            (
+                "config.batch_bytes_max",
+                f"{full.batch_bytes_max} is below record_bytes_max {full.record_bytes_max}",
+            )
+        )
+    is_refusing = full.dedup_overflow == pb.DEDUP_OVERFLOW_REFUSE and full.dedup_window_count
+    if is_refusing and not full.dedup_window_ms:
+        why = "must be set with DEDUP_OVERFLOW_REFUSE, or a full window takes no new id ever again"
+        found.append(("config.dedup_window_ms", why))
+    return found
+
+
+def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
+    """Returns a copy with all fields set, except the cluster-dependent `replication_factor`."""
+    full = pb.TopicConfig()
+    full.CopyFrom(config)
+    full.DiscardUnknownFields()  # The stored Kafka configs are not part of the public message.
+    if not full.dedup_overflow:
+        full.ClearField("dedup_overflow")  # UNSPECIFIED is the default too
+    for name, value in _DEFAULTS.items():
+        if not full.HasField(name):
+            setattr(full, name, value)
+    if not full.HasField("batch_bytes_max"):
+        full.batch_bytes_max = max(_LIMITS.batch_bytes_max, full.record_bytes_max)
+    return full
+
+
+@lru_cache(maxsize=1024)
+def parse(settings: bytes, version: int) -> TopicSettings:
+    """Parses the stored settings of a topic."""
+    config = with_defaults(pb.TopicConfig.FromString(settings))
+    return TopicSettings(
+        limits=BatchLimits(
+            config.record_bytes_max,
+            config.batch_bytes_max,
+            features_at(config.feature_level),
+            requires_keys=config.compaction,
+        ),
+        machine=commands.Settings(
+            version,
+            config.dedup_window_count,
+            commands.DedupOverflow(config.dedup_overflow),
+            config.dedup_window_ms,
+            config.producer_expiry_ms,
+        ),
+        retention_bytes=config.retention_bytes,
+        retention_ms=config.retention_ms,
+        retention_consumed=config.retention_consumed,
+        retention_keeps_backlog=config.retention_keeps_backlog,
+        compaction=config.compaction,
+        compaction_lag_ms=config.compaction_lag_ms,
+        tombstone_retention_ms=config.tombstone_retention_ms,
+    )
+
+
+def settings_of(topic: Topic) -> TopicSettings:
+    return parse(topic.settings, topic.settings_version)
+
+
+def settings_of_number(catalog: TopicCatalog, number: int) -> TopicSettings | None:
+    """Returns None if the topic was deleted, or is being restored and needs no maintenance yet."""
+    topic = catalog.topic(number)
+    return None if topic is None or topic.is_hidden else settings_of(topic)

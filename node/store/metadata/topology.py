@@ -1,0 +1,143 @@
+"""Reports the listeners of nodes and the placement of partitions, from this node's local view."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from cluster.api import Cluster
+from cluster.controller.model import CONTROLLER_GROUP_ID, MemberState
+from node.base.rpc.call import Call, Deadline
+from node.store.metadata.catalog_access import CatalogAccess, shown
+from node.store.metadata.objects.endpoints import endpoints_of
+from node.store.metadata.topics.model import Topic
+
+_POLL_S = 0.02
+
+
+class NodeListener(NamedTuple):
+    """Gives a node's advertised address for a protocol, which is empty if it does not serve it."""
+
+    node_id: int
+    endpoint: str
+    zone: str
+    is_reachable: bool
+
+
+class PartitionMove(NamedTuple):
+    """Lists the nodes that hold a partition now, and those that are to hold it."""
+
+    present: tuple[int, ...]
+    desired: tuple[int, ...]
+
+
+class PartitionPlace(NamedTuple):
+    """Lists the nodes of a partition. `leader` is 0 unless a reachable node is known to lead.
+
+    `replicas` begins with the preferred leader. During a move, it has the old and the new nodes,
+    and `live_voters` lacks those that are still catching up.
+    """
+
+    leader: int
+    replicas: tuple[int, ...]
+    live_replicas: tuple[int, ...]
+    live_voters: tuple[int, ...]
+
+
+class Topology:
+    """Serves protocols whose clients choose the node for each partition themselves."""
+
+    def __init__(self, cluster: Cluster, access: CatalogAccess) -> None:
+        self._cluster = cluster
+        self._access = access
+        self._catalog = access.catalog
+
+    @property
+    def cluster_id(self) -> str:
+        return shown(self._catalog.cluster_id)
+
+    @property
+    def controller(self) -> int:
+        """Returns the node that leads the catalog, or 0."""
+        return self._leader(CONTROLLER_GROUP_ID)
+
+    async def catch_up(self, deadline: Deadline) -> bool:
+        """Waits briefly for changes made through other nodes. Returns whether all are known."""
+        return await self._access.fresh(deadline)
+
+    async def await_current(self, call: Call) -> None:
+        """Waits until all of those changes are known. Raises RequestRefused NO_LEADER."""
+        await self._access.current(Deadline.of(call))
+
+    def listeners(self, protocol: str) -> list[NodeListener]:
+        """Describes every member of the cluster."""
+        return [
+            NodeListener(
+                member.node_id,
+                endpoints_of(self._catalog, member.node_id).get(protocol, ""),
+                member.zone,
+                self._is_reachable(member.node_id),
+            )
+            for member in self._catalog.members()
+        ]
+
+    def active_nodes(self) -> list[int]:
+        """Returns the nodes that may receive replicas, each once however many workers it has."""
+        return [m.node_id for m in self._catalog.machines() if m.state == MemberState.ACTIVE]
+
+    def takes_replicas(self, member_id: int) -> bool:
+        member = self._catalog.member(member_id)
+        return member is not None and member.takes_replicas
+
+    def places(self, topic: Topic) -> list[PartitionPlace]:
+        """Returns the place of each partition, in order."""
+        members = (member.node_id for member in self._catalog.members())
+        live = frozenset(filter(self._is_reachable, members))
+        found = []
+        for group_id in topic.group_ids:
+            group = self._catalog.group(group_id)
+            nodes = () if group is None else group.desired_nodes()
+            known = self._cluster.leader_of(group_id)
+            leader = known[0] if known is not None and known[0] in live else 0
+            voters = nodes
+            if group is not None and not group.is_settled():
+                voters = tuple(map(group.node_of, group.observed.voters))
+            if leader and leader not in voters:
+                voters += (leader,)  # The catalog lags behind a move.
+            if voters is not nodes:
+                nodes = tuple(dict.fromkeys(nodes + voters))
+            reachable = tuple(n for n in nodes if n in live)
+            in_sync = reachable if voters is nodes else tuple(n for n in reachable if n in voters)
+            found.append(PartitionPlace(leader, nodes, reachable, in_sync))
+        return found
+
+    def moves(self, topic: Topic) -> dict[int, PartitionMove]:
+        """Returns the partitions whose replicas are being moved."""
+        found = {}
+        for partition, group_id in enumerate(topic.group_ids):
+            if (group := self._catalog.group(group_id)) is not None:
+                present = tuple(map(group.node_of, group.observed.voters or group.founding))
+                desired = group.desired_nodes()
+                if sorted(present) != sorted(desired):
+                    found[partition] = PartitionMove(present, desired)
+        return found
+
+    async def await_leaders(self, topic: Topic, deadline: Deadline) -> None:
+        """Returns when every partition has a reachable leader, or at the deadline."""
+        for group_id in topic.group_ids:
+            # No event reports that a node has become unreachable or reachable.
+            while not self._leader(group_id):
+                if not deadline.left_s() or self._catalog.is_group_deleted(group_id):
+                    return
+                await asyncio.sleep(min(_POLL_S, deadline.left_s()) + 0.001)
+
+    def _leader(self, group_id: int) -> int:
+        known = self._cluster.leader_of(group_id)
+        return known[0] if known is not None and self._is_reachable(known[0]) else 0
+
+    def _is_reachable(self, node_id: int) -> bool:
+        """Also checks the connection, which reveals a killed node sooner than heartbeats do."""
+        cluster = self._cluster
+        if node_id == cluster.node_id:
+            return True
+        return cluster.is_alive(node_id) and cluster.trouble(node_id) is None

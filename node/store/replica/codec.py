@@ -1,0 +1,525 @@
+"""Encodes commands as log entries (proto/node/v1/command.proto), and decodes them.
+
+An append's batch is the last field of its message, and the first five bytes give that field's
+position. Decoding therefore parses only the header and slices out the batch. The whole entry is
+still a valid protobuf message.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
+from typing import Any, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from cluster import features
+from node.partition.cleanup.holes import Hole
+from node.partition.commands import (
+    Append,
+    AssignPartition,
+    CancelRecords,
+    ChangeEntries,
+    ChangeGroup,
+    Command,
+    CommitPositions,
+    Compact,
+    Configure,
+    Coordinate,
+    CorrectTime,
+    DeadLetterOrigin,
+    DedupOverflow,
+    Deliver,
+    DropPositions,
+    EndCompaction,
+    EndRedrive,
+    EndTransaction,
+    ExpireProducers,
+    FenceSlotMap,
+    FinishImport,
+    GroupMark,
+    MarkIdle,
+    OpenProducer,
+    OpenQueue,
+    PositionCommit,
+    ProducerSequence,
+    PurgeQueue,
+    Redrive,
+    SeekQueue,
+    SequenceRules,
+    SetMachineVersion,
+    Settings,
+    SkipOffsets,
+    StageInputs,
+    StageState,
+    Stamp,
+    TransactionRef,
+    Trim,
+    check_machine_version,
+)
+from node.partition.offset_bits import bytes_of
+from node.partition.queues.turn import (
+    Eviction,
+    GiveUp,
+    GrantsAhead,
+    QueueAcks,
+    QueueTurn,
+    RecordGroup,
+    Selection,
+    SessionOpening,
+    Sorting,
+)
+from node.v1 import command_pb2 as pb
+
+_HEADER_TAG = 0x0D  # field 1, fixed32
+_HEADER = struct.Struct("<BI")
+_BATCH_TAG = 0x7A  # field 15, length-delimited
+_BATCH_HEAD_BYTES = 6  # the tag and a length of always five bytes
+_SEQUENCE_RULES = {rules.value: rules for rules in SequenceRules}
+_TURN_FIELDS = QueueTurn.__match_args__
+_turn_values = attrgetter(*_TURN_FIELDS)
+
+T = TypeVar("T")
+
+
+class UnknownCommand(ValueError):
+    """An entry is damaged, or comes from a newer version that did not mark it. The replica
+    stops."""
+
+
+def encode(command: Command) -> bytes:
+    """Returns the data of a COMMAND entry."""
+    if type(command) is Append:
+        return encode_append(command)
+    message = pb.Command(
+        log_time_ms=command.stamp.log_time_ms, wall_time_ms=command.stamp.wall_time_ms
+    )
+    _ENCODERS[type(command)](message, command)
+    header = message.SerializeToString()
+    return _HEADER.pack(_HEADER_TAG, _HEADER.size + len(header)) + header
+
+
+def encode_append(append: Append) -> bytes:
+    """Encodes an append, the most frequent command. The batch is copied only once."""
+    stamp = append.stamp
+    message = pb.Command(log_time_ms=stamp.log_time_ms, wall_time_ms=stamp.wall_time_ms)
+    body = message.append
+    body.record_count = append.record_count
+    if append.features:
+        body.features = append.features
+    if append.producer is not None:
+        body.producer_id = append.producer.producer_id
+        body.producer_epoch = append.producer.epoch
+        body.base_sequence = append.producer.base_sequence
+    if append.producer_state:
+        body.producer_state = append.producer_state
+    if append.dedup_id:
+        body.dedup_id = append.dedup_id
+    if append.expected_next_offset is not None:
+        body.expected_next_offset = append.expected_next_offset
+    if append.partition_epoch:
+        body.partition_epoch = append.partition_epoch
+    if append.created_count:
+        body.created_count = append.created_count
+        body.created_min_ms = append.created_min_ms
+        body.created_max_ms = append.created_max_ms
+    if append.columns:
+        body.columns = append.columns
+    if append.grants:
+        body.grants.extend(append.grants)
+        message.machine_version = features.QUEUES
+    if append.origin is not None:
+        _fill(body.dead_letter_origin, append.origin)
+        message.machine_version = features.ROUTED_LETTERS if append.origin.bits else features.QUEUES
+    if append.producer is not None and append.producer.rules:
+        body.sequence_rules = append.producer.rules
+        message.machine_version = features.SELF_FENCING
+    if append.dedup_ids:
+        body.dedup_ids.extend(append.dedup_ids)
+        message.machine_version = features.SHARED_DEDUP
+    if append.transaction is not None:
+        _fill_transaction(body.transaction, append.transaction)
+        body.commits = append.commits
+        message.machine_version = features.TRANSACTIONS
+    if append.entries:
+        body.entries = append.entries
+        message.machine_version = features.REDIS_STREAMS
+    header = message.SerializeToString()
+    # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
+    # parser reads, so that the batch's place follows from header_bytes alone.
+    size = len(append.batch)
+    low = [size >> shift & 0x7F | 0x80 for shift in (0, 7, 14, 21)]
+    return b"".join(
+        (
+            _HEADER.pack(_HEADER_TAG, _HEADER.size + len(header)),
+            header,
+            bytes((_BATCH_TAG, *low, size >> 28)),
+            append.batch,
+        )
+    )
+
+
+def decode(data: bytes | memoryview) -> Command:
+    """Decodes an entry, with an append's batch as a slice of `data`. Raises UnknownCommand or
+    NewerMachineVersion."""
+    header_bytes = _header_bytes(data)
+    try:
+        message = pb.Command.FromString(bytes(data[_HEADER.size : header_bytes]))
+    except DecodeError as error:
+        raise UnknownCommand(f"not a command: {error}") from error
+    check_machine_version(message.machine_version)
+    stamp = Stamp(message.log_time_ms, message.wall_time_ms)
+    kind = message.WhichOneof("kind")
+    if kind == "append":
+        batch = data[header_bytes + _BATCH_HEAD_BYTES :]
+        if header_bytes + _BATCH_HEAD_BYTES > len(data):
+            raise UnknownCommand("an append without batch")
+        return _decode_append(message.append, stamp, batch)
+    if kind is None or header_bytes != len(data):
+        raise UnknownCommand(f"a command of unknown kind, {len(data)} bytes")
+    return _DECODERS[kind](getattr(message, kind), stamp)
+
+
+def batch_of(data: bytes | memoryview) -> bytes:
+    """Returns an append's batch as it was produced, without decoding the rest of the entry. Raises
+    UnknownCommand if the entry has no batch."""
+    at = _header_bytes(data) + _BATCH_HEAD_BYTES
+    if at > len(data):
+        raise UnknownCommand("a command without batch")
+    return bytes(data[at:])
+
+
+def latest_due_ms(columns: bytes, append_time_ms: int) -> int:
+    """Returns the wall time from which every record of a batch with these columns is due."""
+    parsed = pb.Columns.FromString(columns)
+    relative_ms: int = append_time_ms + max(parsed.delay_ms, default=0)
+    return max((relative_ms, *parsed.deliver_at_ms))
+
+
+def with_entry_ids(columns: bytes, id_runs: bytes) -> bytes:
+    """Returns a Columns message that also has these ids."""
+    return columns + pb.Columns(entry_ids=id_runs).SerializeToString()
+
+
+def _header_bytes(data: bytes | memoryview) -> int:
+    """Returns where the header ends. The entry's CRC protects the rest, so it is not checked."""
+    try:
+        tag, header_bytes = _HEADER.unpack_from(data)
+    except struct.error as error:
+        raise UnknownCommand(f"not a command: {len(data)} bytes") from error
+    if tag != _HEADER_TAG or not _HEADER.size <= header_bytes <= len(data):
+        raise UnknownCommand(f"not a command: {len(data)} bytes that begin {data[:5].hex()}")
+    return int(header_bytes)
+
+
+def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> Append:
+    producer_id = body.producer_id
+    if (rules := _SEQUENCE_RULES.get(body.sequence_rules)) is None:
+        raise UnknownCommand(f"sequence_rules {body.sequence_rules} is not known")
+    append = Append(
+        stamp,
+        batch,
+        body.record_count,
+        ProducerSequence(producer_id, body.producer_epoch, body.base_sequence, rules)
+        if producer_id
+        else None,
+        body.producer_state,
+        body.dedup_id,
+        body.expected_next_offset if body.HasField("expected_next_offset") else None,
+        body.created_count,
+        body.created_min_ms,
+        body.created_max_ms,
+        body.features,
+        body.columns,
+        tuple(body.grants),
+        _read(DeadLetterOrigin, body.dead_letter_origin)
+        if body.HasField("dead_letter_origin")
+        else None,
+        partition_epoch=body.partition_epoch,
+        dedup_ids=tuple(body.dedup_ids[:]),
+        entries=body.entries,
+    )
+    if rules and body.HasField("transaction"):
+        append.transaction, append.commits = _read_transaction(body.transaction), body.commits
+    return append
+
+
+def bits_of(data: bytes) -> int:
+    return int.from_bytes(data, "little")
+
+
+# --- dataclasses whose fields have the same names in their messages ------------------------------
+
+
+def _values(item: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass, except its stamp, as the arguments of its message."""
+    values = {name: getattr(item, name) for name in item.__match_args__ if name != "stamp"}
+    if "bits" in values:
+        values["bits"] = bytes_of(values["bits"])
+    return values
+
+
+def _fill(body: Message, item: object) -> None:
+    body.SetInParent()
+    body.MergeFrom(type(body)(**_values(item)))
+
+
+def _read(kind: type[T], body: Message, *values: object) -> T:
+    """Builds a dataclass from `values` and, for its remaining fields, from its message."""
+    for name in kind.__match_args__[len(values) :]:  # type: ignore[attr-defined]
+        value = bits_of(getattr(body, name)) if name == "bits" else getattr(body, name)
+        values += (value if isinstance(value, int | str | bytes) else tuple(value),)
+    return kind(*values)
+
+
+# --- turns ---------------------------------------------------------------------------------------
+
+
+def _encode_deliver(message: pb.Command, command: Deliver) -> None:
+    is_newer = any(turn.dropped_reason or turn.keeps_attempts for turn in command.turns)
+    message.machine_version = features.FAILED_ATTEMPTS if is_newer else features.QUEUES
+    message.deliver.SetInParent()
+    for turn in command.turns:
+        # A turn uses few of its fields, and protobuf is slow for each one that it is given.
+        pairs = zip(_TURN_FIELDS, _turn_values(turn), strict=True)
+        values = {name: value for name, value in pairs if value}
+        for name, value in values.items():
+            if name in _TURN_LISTS:
+                values[name] = map(_TURN_LISTS[name][0], value)
+        if (ahead := turn.ahead) is not None:
+            values["ahead"] = pb.GrantsAhead(next_offset=ahead.next_offset, granted=ahead.granted)
+        message.deliver.turns.add(**values)
+
+
+def _decode_turn(body: pb.QueueTurn) -> QueueTurn:
+    turn = QueueTurn(0)
+    for field, value in body.ListFields():
+        name = field.name
+        if name in _TURN_LISTS:
+            value = tuple(map(_TURN_LISTS[name][1], value))
+        elif name == "ahead":
+            value = GrantsAhead(value.next_offset, tuple(value.granted))
+        elif not isinstance(value, (int, str)):
+            value = tuple(value)
+        setattr(turn, name, value)
+    return turn
+
+
+# A turn may have a selection or a group for each record, so these avoid `_values` and `_read`.
+def _encode_selection(one: Selection) -> pb.Selection:
+    bits = bytes_of(one.bits)
+    return pb.Selection(session=one.session, lease_ms=one.lease_ms, source=one.source, bits=bits)
+
+
+def _decode_selection(body: pb.Selection) -> Selection:
+    return Selection(body.session, body.lease_ms, body.source, bits_of(body.bits))
+
+
+def _encode_sorting(sorting: Sorting) -> dict[str, Any]:
+    groups = [
+        pb.RecordGroup(
+            bits=bytes_of(group.bits),
+            priority=group.priority,
+            due_at_ms=group.due_at_ms,
+            expires_at_ms=group.expires_at_ms,
+            is_unwanted=group.is_unwanted,
+            tenant=group.tenant,
+            joins=group.joins,
+            is_deferred=group.is_deferred,
+        )
+        for group in sorting.groups
+    ]
+    return _values(sorting) | {"groups": groups}
+
+
+def _decode_sorting(body: pb.Sorting) -> Sorting:
+    groups = (
+        RecordGroup(
+            bits_of(group.bits),
+            group.priority,
+            group.due_at_ms,
+            group.expires_at_ms,
+            group.is_unwanted,
+            group.tenant,
+            group.joins,
+            group.is_deferred,
+        )
+        for group in body.groups
+    )
+    return Sorting(body.first, body.count, tuple(groups), body.source, body.source_due_at_ms)
+
+
+# The encoder and the decoder of each item, for the fields of a turn that are lists of messages.
+_TURN_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] = {
+    "opened": (_values, partial(_read, SessionOpening)),
+    "given_up": (_values, partial(_read, GiveUp)),
+    "evicted": (_values, partial(_read, Eviction)),
+    "sorted": (_encode_sorting, _decode_sorting),
+    "selected": (_encode_selection, _decode_selection),
+    "reasons": (lambda r: pb.FailureReason(entry=r[0], reason=r[1]), attrgetter("entry", "reason")),
+}
+
+
+# --- transactions --------------------------------------------------------------------------------
+
+
+def encode_transaction(ref: TransactionRef) -> bytes:
+    """Returns a serialized TransactionRef message, as nodes forward it with a batch."""
+    body = pb.TransactionRef()
+    _fill_transaction(body, ref)
+    return body.SerializeToString()
+
+
+def decode_transaction(data: bytes) -> TransactionRef:
+    return _read_transaction(pb.TransactionRef.FromString(data))
+
+
+def _fill_transaction(body: pb.TransactionRef, ref: TransactionRef) -> None:
+    body.producer_id, body.number = ref.producer_id, ref.number
+    body.started_ms, body.name = ref.started_ms, ref.name
+
+
+def _read_transaction(body: pb.TransactionRef) -> TransactionRef:
+    return TransactionRef(body.producer_id, body.number, body.started_ms, body.name)
+
+
+def acks_message(acks: QueueAcks) -> pb.QueueAcks:
+    return pb.QueueAcks(**_values(acks) | {"given_up": map(_values, acks.given_up)})
+
+
+def acks_of(body: pb.QueueAcks) -> QueueAcks:
+    given_up = tuple(_read(GiveUp, one) for one in body.given_up)
+    return QueueAcks(
+        body.subscription_id, body.failed_attempts_max, tuple(body.acknowledged), given_up
+    )
+
+
+def _encode_inputs(message: pb.Command, command: StageInputs) -> None:
+    message.machine_version = features.TRANSACTIONS
+    body = message.stage_inputs
+    _fill_transaction(body.transaction, command.transaction)
+    body.acks.extend(map(acks_message, command.acks))
+    body.positions.extend(map(position_message, command.positions))
+    body.commits = command.commits
+
+
+def _decode_inputs(body: pb.StageInputs, stamp: Stamp) -> StageInputs:
+    acks, positions = tuple(map(acks_of, body.acks)), tuple(map(position_of, body.positions))
+    return StageInputs(stamp, _read_transaction(body.transaction), acks, positions, body.commits)
+
+
+def _encode_end(message: pb.Command, command: EndTransaction) -> None:
+    message.machine_version = features.TRANSACTIONS
+    _fill_transaction(message.end_transaction.transaction, command.transaction)
+    message.end_transaction.commit = command.commit
+
+
+# --- other commands ------------------------------------------------------------------------------
+
+
+def _encode_commits(message: pb.Command, command: CommitPositions) -> None:
+    message.commit_positions.SetInParent()
+    message.commit_positions.commits.extend(map(position_message, command.commits))
+    if any(commit.mark is not None for commit in command.commits):
+        message.machine_version = features.GROUPS
+
+
+def position_message(commit: PositionCommit) -> pb.PositionCommit:
+    body = pb.PositionCommit(
+        subscription_id=commit.subscription_id,
+        position=commit.position,
+        generation=commit.generation,
+        metadata=commit.metadata,
+    )
+    if commit.mark is not None:
+        body.mark.epoch = commit.mark.epoch
+        body.mark.sequence = commit.mark.sequence
+        body.mark.offset = commit.mark.offset
+    return body
+
+
+def position_of(body: pb.PositionCommit) -> PositionCommit:
+    generation = body.generation if body.HasField("generation") else None
+    mark = None
+    if body.HasField("mark"):
+        mark = GroupMark(body.mark.epoch, body.mark.sequence, body.mark.offset)
+    return PositionCommit(body.subscription_id, body.position, generation, body.metadata, mark)
+
+
+def _encode_trim(message: pb.Command, command: Trim) -> None:
+    message.trim.SetInParent()
+    message.trim.first_offset = command.first_offset
+    message.trim.is_purge = command.is_purge
+    message.trim.holes.extend(number for hole in command.holes for number in hole)
+    message.machine_version = features.QUEUES if command.holes else 0  # Holes came with queues.
+
+
+def _decode_trim(body: pb.Trim, stamp: Stamp) -> Trim:
+    return Trim(stamp, body.first_offset, tuple(map(Hole, *[iter(body.holes)] * 5)), body.is_purge)
+
+
+def _decode_configure(body: pb.Configure, stamp: Stamp) -> Configure:
+    settings = _read(Settings, body)
+    try:
+        settings.dedup_overflow = DedupOverflow(body.dedup_overflow)
+    except ValueError as error:
+        raise UnknownCommand(f"dedup_overflow {body.dedup_overflow} is not known") from error
+    return Configure(stamp, settings)
+
+
+_ENCODERS: dict[type, Callable[..., None]] = {
+    CommitPositions: _encode_commits,
+    Deliver: _encode_deliver,
+    Trim: _encode_trim,
+    StageInputs: _encode_inputs,
+    EndTransaction: _encode_end,
+    Configure: lambda message, command: _fill(message.configure, command.settings),
+}
+_DECODERS: dict[str, Callable[[Any, Stamp], Command]] = {
+    "commit_positions": lambda body, stamp: CommitPositions(
+        stamp, tuple(map(position_of, body.commits))
+    ),
+    "deliver": lambda body, stamp: Deliver(stamp, tuple(map(_decode_turn, body.turns))),
+    "trim": _decode_trim,
+    "stage_inputs": _decode_inputs,
+    "end_transaction": lambda body, stamp: EndTransaction(
+        stamp, _read_transaction(body.transaction), body.commit
+    ),
+    "configure": _decode_configure,
+}
+
+
+def _register(kind: type[Any], name: str, machine_version: int = 0) -> None:
+    """Registers a command whose fields, after its stamp, are those of the message `name`."""
+
+    def encode_fields(message: pb.Command, command: Command) -> None:
+        message.machine_version = machine_version
+        _fill(getattr(message, name), command)
+
+    _ENCODERS[kind], _DECODERS[name] = encode_fields, partial(_read, kind)
+
+
+_register(OpenProducer, "open_producer")
+_register(DropPositions, "drop_positions")
+_register(ExpireProducers, "expire_producers")
+_register(SetMachineVersion, "set_machine_version")
+_register(AssignPartition, "assign_partition", features.STREAM_OWNERS)
+_register(OpenQueue, "open_queue", features.QUEUES)
+_register(SeekQueue, "seek_queue", features.QUEUES)
+_register(CancelRecords, "cancel_records", features.QUEUES)
+_register(Redrive, "redrive", features.QUEUES)
+_register(EndRedrive, "end_redrive", features.QUEUES)
+_register(SkipOffsets, "skip_offsets", features.RESTORE)
+_register(StageState, "stage_state", features.RESTORE)
+_register(FinishImport, "finish_import", features.RESTORE)
+_register(PurgeQueue, "purge_queue", features.LEASE_OPTIONS)
+_register(Compact, "compact", features.COMPACTION)
+_register(EndCompaction, "end_compaction", features.COMPACTION)
+_register(FenceSlotMap, "fence_slot_map", features.GROWTH)
+_register(ChangeEntries, "change_entries", features.REDIS_STREAMS)
+_register(CorrectTime, "correct_time", features.TIME_CORRECTION)
+_register(ChangeGroup, "change_group", features.REDIS_STREAMS)
+_register(MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)
+_register(Coordinate, "coordinate", features.TRANSACTIONS)

@@ -1,0 +1,174 @@
+"""Finds the records of one partition that key compaction can remove, and proposes their removal.
+
+A pass consists of rounds. Each round maps the next keys to their latest offsets, until the map is
+full, and then sweeps the partition from its start for the records that these supersede.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from itertools import islice
+
+from node.base.records.sparse import keyed_records
+from node.partition.cleanup.compacted import CHUNK_OFFSETS
+from node.partition.commands import ADDRESSED, UNSTAMPED, Compact, EndCompaction, RecordsCompacted
+from node.partition.offset_bits import bits_at, run_bits
+from node.store.replica.pacing import ROW_WORK, WorkPace, work_of
+from node.store.replica.store import PartitionStore, row_bytes, row_features
+from node.store.storage.record_index import RecordRow
+
+KEYS_MAX = 200_000  # in the map of one round
+_DIGEST_BYTES = 16
+_ROWS_PER_READ = 100
+_RECORDS_PER_SLICE = 2_000
+
+# The place of a record in its batch, its key, and whether it is a tombstone.
+_Keyed = tuple[int, bytes, bool]
+Submit = Callable[[Compact | EndCompaction], Awaitable[RecordsCompacted]]
+
+
+@dataclass(slots=True)
+class _Chunk:
+    """Collects the removals within one chunk of offsets."""
+
+    base: int = -CHUNK_OFFSETS
+    removable: int = 0
+    places: list[int] = field(default_factory=list)
+    stored_bytes: int = 0
+
+
+class CompactionPass:
+    """Compacts the records below `end`, and removes the tombstones that have been alone since
+    `expired_until_ms`. `submit` stamps and replicates a command."""
+
+    def __init__(
+        self, store: PartitionStore, submit: Submit, *, end: int, expired_until_ms: int
+    ) -> None:
+        progress = store.machine.compaction
+        self._store = store
+        self._submit = submit
+        self._pace = WorkPace()
+        self._first = progress.clean_offset
+        self._end = end
+        self._expired_offset = progress.expired_offset(expired_until_ms)
+        self._outcome = EndCompaction(UNSTAMPED, 0, 0, expired_until_ms)
+        # The latest offset of each key. It is negated once an older record has had to stay.
+        self._latest: dict[bytes, int] = {}
+        self._clean_limit = max(end, self._first)
+        self._chunk = _Chunk()
+        self._was_refused = False
+
+    async def run(self) -> None:
+        """Raises CorruptEntry, CorruptRow, and whatever `submit` raises."""
+        first, outcome = self._first, self._outcome
+        while True:
+            end = await self._map_keys(first)
+            await self._sweep(end)
+            outcome.scanned_offset, outcome.clean_offset = end, min(end, self._clean_limit)
+            if self._was_refused:  # a queue was opened or moved back, or the state is full
+                await self._submit(EndCompaction(UNSTAMPED, self._end, 0, has_held_records=True))
+                return
+            await self._submit(outcome)
+            if end >= self._end:
+                return
+            # Tombstones below `first` have been dealt with, and later ones are too young.
+            first, self._expired_offset = end, 0
+
+    async def _map_keys(self, first: int) -> int:
+        """Fills the map from `first` on, and returns the offset that it has reached."""
+        latest = self._latest = {}
+        async for row, records in self._keyed(first, self._end):
+            if row_features(row) & ADDRESSED:  # readers do not see a redriven copy
+                continue
+            base_offset = row.base_offset
+            for place, key, _ in records:
+                if len(key) >= _DIGEST_BYTES:
+                    key = _digest(key)
+                if len(latest) >= KEYS_MAX and key not in latest:
+                    return base_offset + place
+                latest[key] = base_offset + place
+        return max(first, self._end)
+
+    async def _sweep(self, end: int) -> None:
+        latest, outcome = self._latest, self._outcome
+        async for row, records in self._keyed(0, end):
+            base_offset, is_shared = row.base_offset, not row_features(row) & ADDRESSED
+            size, count = row_bytes(row), row.record_count
+            for place, key, is_tombstone in records:
+                if len(key) >= _DIGEST_BYTES:
+                    key = _digest(key)
+                offset, newest = base_offset + place, latest.get(key, 0)
+                if abs(newest) <= offset and not (
+                    is_tombstone and is_shared and offset < self._expired_offset
+                ):
+                    outcome.has_tombstones |= is_tombstone and offset >= self._first
+                    continue
+                if offset - self._chunk.base >= CHUNK_OFFSETS and not await self._enter(offset):
+                    return
+                chunk = self._chunk
+                if is_tombstone and newest < 0:  # it must outlast the older record that stays
+                    self._hold(offset)
+                elif chunk.removable >> offset - chunk.base & 1:
+                    chunk.places.append(offset - chunk.base)
+                    chunk.stored_bytes += size * (place + 1) // count - size * place // count
+                elif abs(newest) > offset:
+                    latest[key] = -abs(newest)
+                    self._hold(abs(newest))
+                else:
+                    self._hold(self._clean_limit)
+        await self._flush()
+
+    def _hold(self, clean_limit: int) -> None:
+        """Notes that a record had to stay, so that a later pass maps the keys from here again."""
+        self._outcome.has_held_records = True
+        self._clean_limit = min(self._clean_limit, clean_limit)
+
+    async def _enter(self, offset: int) -> bool:
+        """Moves on to the chunk of `offset`. Returns False if the sweep has to end."""
+        await self._flush()
+        base = offset - offset % CHUNK_OFFSETS
+        self._chunk = _Chunk(base, self._store.machine.removable(base, run_bits(0, CHUNK_OFFSETS)))
+        return not self._was_refused
+
+    async def _flush(self) -> None:
+        chunk, self._chunk = self._chunk, _Chunk()
+        if chunk.places:
+            bits = bits_at(chunk.places, CHUNK_OFFSETS)
+            reply = await self._submit(Compact(UNSTAMPED, chunk.base, bits, chunk.stored_bytes))
+            self._was_refused |= reply.held_records > 0
+
+    async def _keyed(self, first: int, end: int) -> AsyncIterator[tuple[RecordRow, list[_Keyed]]]:
+        """Yields the visible records with keys from `first` to `end`, in slices."""
+        store = self._store
+        while (first := max(first, store.machine.first_offset)) < end:
+            rows = list(islice(store.live_rows(first), _ROWS_PER_READ))
+            for row in rows:
+                if row.base_offset >= end:
+                    return
+                # A trim or a reclamation may have deleted the batch since its row was read.
+                if wanted := self._visible(row, first, end):
+                    batch = store.batch(row)
+                    records = keyed_records(batch, wanted)
+                    while some := list(islice(records, _RECORDS_PER_SLICE)):
+                        yield row, some
+                        await self._pace.spend(len(some))
+                    await self._pace.spend(work_of(len(batch)))
+                await self._pace.spend(ROW_WORK)
+            first = rows[-1].next_offset if rows else end
+            await asyncio.sleep(0)
+
+    def _visible(self, row: RecordRow, first: int, end: int) -> int:
+        machine, base_offset = self._store.machine, row.base_offset
+        skipped = max(0, first - base_offset)
+        bits = machine.stored_bits(base_offset, min(end, row.next_offset) - base_offset)
+        if machine.redrives.is_used:
+            bits &= machine.redrives.present(base_offset, row.record_count)
+        return bits >> skipped << skipped
+
+
+def _digest(key: bytes) -> bytes:
+    """Shortens a long key. Shorter keys stand for themselves, so none equals a digest."""
+    return blake2b(key, digest_size=_DIGEST_BYTES).digest()

@@ -1,0 +1,166 @@
+"""Decides when the partitions that this node leads are compacted, and runs one pass at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Protocol
+
+from cluster import features
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.base.records.ingest import BatchRefused
+from node.partition.commands import Compact, EndCompaction, RecordsCompacted
+from node.partition.machine import PartitionMachine
+from node.store.replica import codec
+from node.store.replica.compaction_pass import CompactionPass
+from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.store import PartitionStore
+
+logger = logging.getLogger(__name__)
+
+_PARTITIONS_PER_YIELD = 32
+_PROPOSAL_S = 10.0
+
+_QueueStates = tuple[tuple[int, ...], ...]
+
+
+class CompactionSettings(Protocol):
+    @property
+    def compaction(self) -> bool: ...
+    @property
+    def compaction_lag_ms(self) -> int: ...
+    @property
+    def tombstone_retention_ms(self) -> int: ...
+
+
+class _PassAbandoned(Exception):
+    """The pass must not continue. The next one starts from the replicated progress."""
+
+
+class KeyCompactor:
+    """Starts the passes that are due. `settings_of` and `queues_of` take a topic's number, and the
+    latter returns the ids of its queue subscriptions. `damaged` starts the repair of a replica."""
+
+    def __init__(
+        self,
+        replicas: LocalReplicas,
+        *,
+        settings_of: Callable[[int], CompactionSettings | None],
+        queues_of: Callable[[int], Sequence[str]],
+        damaged: Callable[[LocalReplica, StorageError], None],
+        interval_ms: int,
+    ) -> None:
+        self._replicas = replicas
+        self._settings_of = settings_of
+        self._queues_of = queues_of
+        self._damaged = damaged
+        self._interval_s = interval_ms / 1000
+        self._queues_seen: dict[int, _QueueStates] = {}  # by group, when its last pass began
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(self._interval_s)
+            led, seen = self._replicas.led(), self._queues_seen
+            self._queues_seen = {n: seen[n] for one in led if (n := one.group_id) in seen}
+            for number, local in enumerate(led, 1):
+                try:
+                    await self._compact_if_due(local)
+                except (CorruptEntry, CorruptRow) as error:
+                    if local.group.failure is None:
+                        self._damaged(local, error)
+                except BatchRefused as error:
+                    logger.error("group %d: a batch cannot be compacted: %s", local.group_id, error)
+                except _PassAbandoned as reason:
+                    logger.info("group %d: compaction stopped: %s", local.group_id, reason)
+                if number % _PARTITIONS_PER_YIELD == 0:
+                    await asyncio.sleep(0)
+
+    async def _compact_if_due(self, local: LocalReplica) -> None:
+        if (settings := self._settings_in_force(local)) is None:
+            return
+        store, machine = local.store, local.store.machine
+        progress, now_ms = machine.compaction, store.confirmed_ms()
+        old_end = machine.stable_offset
+        if settings.compaction_lag_ms:
+            old_end = min(
+                old_end, store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
+            )
+        expired_until_ms = max(0, now_ms - settings.tombstone_retention_ms)
+        if progress.expired_offset(expired_until_ms) > old_end:  # the lag has been raised
+            expired_until_ms = 0
+        # Nothing from a queue's cursor on is settled, so it is not worth reading.
+        end = min([old_end, *(queue.cursor for queue in machine.queues)])
+        queues = _queue_states(machine)
+        is_held = progress.has_held_records or progress.clean_offset < progress.scanned_offset
+        may_release = is_held and queues != self._queues_seen.get(local.group_id)
+        is_dirty = end > max(progress.scanned_offset, machine.first_offset)
+        has_work = is_dirty or may_release or progress.has_expiries(expired_until_ms)
+        if has_work and _is_worthwhile(store, end, store.stamp().wall_time_ms):
+            submit = partial(self._submit, local, local.group.term, settings)
+            await CompactionPass(store, submit, end=end, expired_until_ms=expired_until_ms).run()
+            self._queues_seen[local.group_id] = queues
+
+    def _settings_in_force(self, local: LocalReplica) -> CompactionSettings | None:
+        """Returns None unless this node may compact the partition now."""
+        settings, machine = self._settings_of(local.topic), local.store.machine
+        if settings is None or not settings.compaction or not local.group.is_leader:
+            return None
+        if machine.machine_version < features.COMPACTION or not local.store.leader_term:
+            return None
+        # The machine cannot protect the records of a queue that it does not know yet.
+        is_known = all(machine.queues.get(one) is not None for one in self._queues_of(local.topic))
+        return settings if is_known else None
+
+    async def _submit(
+        self,
+        local: LocalReplica,
+        term: int,
+        settings: CompactionSettings,
+        command: Compact | EndCompaction,
+    ) -> RecordsCompacted:
+        if self._settings_in_force(local) != settings:
+            raise _PassAbandoned("the leader, the settings or the subscriptions have changed")
+        try:
+            data = codec.encode(replace(command, stamp=local.store.stamp()))
+            async with asyncio.timeout(_PROPOSAL_S):
+                reply = await local.group.propose(data, expected_term=term)
+        except (RaftRefused, ProposalLost, ProposalOutcomeUnknown, TimeoutError) as error:
+            raise _PassAbandoned(repr(error)) from error
+        assert isinstance(reply, RecordsCompacted), f"{reply!r} to a step of compaction"
+        if reply.held_records and local.store.machine.compacted.is_full:
+            logger.warning(
+                "group %d: compaction keeps newer records, because the set of removed offsets has"
+                " reached its limit",
+                local.group_id,
+            )
+        return reply
+
+
+def _is_worthwhile(store: PartitionStore, end: int, now_ms: int) -> bool:
+    """A pass reads the whole partition. It waits until half of that is new, or for a millisecond
+    per record and KiB that it would read again."""
+    machine = store.machine
+    scanned = machine.compaction.scanned_offset
+    total, unscanned, beyond = (
+        machine.count_records(offset) + store.stored_bytes(offset) // 1024
+        for offset in (0, scanned, max(scanned, end))
+    )
+    old, new = total - unscanned, unscanned - beyond
+    return new >= old or now_ms - machine.compaction.ended_at_ms >= old
+
+
+def _queue_states(machine: PartitionMachine) -> _QueueStates:
+    """Returns a value that changes whenever a queue settles a record."""
+    return tuple(
+        (
+            queue.number,
+            queue.seeks,
+            queue.cursor,
+            queue.leased_records + queue.waiting_records + queue.dead_letter_records,
+        )
+        for queue in machine.queues
+    )

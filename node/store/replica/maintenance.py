@@ -1,0 +1,185 @@
+"""Periodically proposes the maintenance commands that are due in the partitions led here.
+
+The leader searches for due work, so that applying a command only has to validate and execute it.
+The search is level-triggered: a new leader finds whatever its predecessor left undone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import filterfalse
+from typing import Protocol
+
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.interfaces import CorruptRow
+from node.partition.commands import Command, Settings
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica, LocalReplicas
+
+logger = logging.getLogger(__name__)
+
+_PARTITIONS_PER_YIELD = 32
+_TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
+_DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
+
+
+class MaintenanceSettings(Protocol):
+    """Describes a topic. A limit of 0 is disabled. `machine` has the versioned settings that the
+    state machine needs."""
+
+    @property
+    def retention_ms(self) -> int: ...
+    @property
+    def retention_bytes(self) -> int: ...
+    @property
+    def retention_consumed(self) -> bool: ...
+    @property
+    def retention_keeps_backlog(self) -> bool: ...
+    @property
+    def machine(self) -> Settings: ...
+
+
+@dataclass(slots=True)
+class _Findings:
+    """Spares a partition the scans of its subscriptions while their result cannot change."""
+
+    drop_inputs: tuple[int, ...] = ()
+    fruitless_drop_scans: int = 0
+    slowest_stream: str = ""
+
+
+class LeaderMaintenance:
+    """Proposes trims, expiries, settings and version upgrades.
+
+    `settings_of` and `subscriptions_of` take a topic number; the former returns None for a deleted
+    topic. Subscriptions are named by id, and `deletions` counts those ever deleted. Only producers
+    that are `is_nameless` expire, because the next process of a named one resumes from its stored
+    state. `machine_version` returns the newest version that every member can apply. `damaged`
+    starts the repair of a replica whose index cannot be read.
+    """
+
+    def __init__(
+        self,
+        replicas: LocalReplicas,
+        *,
+        settings_of: Callable[[int], MaintenanceSettings | None],
+        subscriptions_of: Callable[[int], Sequence[str]],
+        is_deleted: Callable[[str], bool],
+        deletions: Callable[[], int],
+        is_nameless: Callable[[int], bool],
+        machine_version: Callable[[], int],
+        damaged: Callable[[LocalReplica, CorruptRow], None],
+        interval_ms: int,
+    ) -> None:
+        self._replicas = replicas
+        self._settings_of = settings_of
+        self._subscriptions_of = subscriptions_of
+        self._is_deleted = is_deleted
+        self._deletions = deletions
+        self._findings: dict[int, _Findings] = {}  # by group
+        self._is_nameless = is_nameless
+        self._machine_version = machine_version
+        self._damaged = damaged
+        self._interval_s = interval_ms / 1000
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(self._interval_s)
+            led = self._replicas.led()
+            for group_id in self._findings.keys() - {local.group_id for local in led}:
+                del self._findings[group_id]
+            for number, local in enumerate(led):
+                if local.group.is_leader:
+                    self.look_at(local)
+                    await self._finish_trim(local)
+                if number % _PARTITIONS_PER_YIELD == _PARTITIONS_PER_YIELD - 1:
+                    await asyncio.sleep(0)
+
+    async def _finish_trim(self, local: LocalReplica) -> None:
+        """Continues a partial trim in steps, so that retention keeps up with small batches."""
+        for _ in range(_TRIM_STEPS_MAX):
+            if not local.store.is_trim_partial:
+                return
+            await asyncio.sleep(_TRIM_PAUSE_S)
+            settings = self._settings_of(local.topic)
+            if settings is None or not local.group.is_leader:
+                return
+            self._trim(local, settings)
+
+    def look_at(self, local: LocalReplica) -> None:
+        """Proposes the commands that are due in one partition that this node leads."""
+        settings = self._settings_of(local.topic)
+        if settings is None:
+            return
+        store = local.store
+        self._propose(local, store.due_machine_version(self._machine_version()))
+        self._propose(local, store.due_configure(settings.machine))
+        has_retention = (
+            settings.retention_ms or settings.retention_bytes or settings.retention_consumed
+        )
+        if has_retention or store.machine.redrives.is_used:
+            self._trim(local, settings)
+        self._propose(local, store.due_expiry(self._is_nameless))
+        self._drop(local)
+
+    def _drop(self, local: LocalReplica) -> None:
+        """Looks for the state of deleted subscriptions, unless nothing has been deleted or added
+        since the last full scan."""
+        store, found = local.store, self._findings.setdefault(local.group_id, _Findings())
+        sizes = store.machine.positions.count, store.machine.origins.count
+        inputs = store.leader_term, self._deletions(), len(store.machine.queues), *sizes
+        if inputs != found.drop_inputs:
+            found.drop_inputs, found.fruitless_drop_scans = inputs, 0
+        if found.fruitless_drop_scans < _DROP_SCANS:
+            command = store.due_drop(self._is_deleted)
+            found.fruitless_drop_scans = 0 if command else found.fruitless_drop_scans + 1
+            self._propose(local, command)
+
+    def _trim(self, local: LocalReplica, settings: MaintenanceSettings) -> None:
+        is_consumed_known = settings.retention_consumed and not local.is_moving_back
+        queues = local.store.machine.queues if settings.retention_keeps_backlog else ()
+        try:
+            trim = local.store.due_trim(
+                retention_ms=settings.retention_ms,
+                retention_bytes=settings.retention_bytes,
+                consumed_by=self._consumed_by(local) if is_consumed_known else (),
+                kept_for=list(filterfalse(self._is_deleted, (q.subscription_id for q in queues))),
+            )
+        except CorruptRow as error:
+            self._damaged(local, error)
+            return
+        self._propose(local, trim)
+
+    def _consumed_by(self, local: LocalReplica) -> Sequence[str]:
+        """Returns the subscriptions, including any that began before this node learned of them.
+        A stream that still needs the first record stands for all, because none can be trimmed."""
+        machine, found = local.store.machine, self._findings.setdefault(local.group_id, _Findings())
+        slowest = found.slowest_stream
+        is_known = slowest and not self._is_deleted(slowest)
+        if is_known and machine.done_below(slowest) <= machine.first_offset:
+            return (slowest,)
+        streams = list(filterfalse(self._is_deleted, machine.positions.ids()))
+        found.slowest_stream = min(streams, key=machine.done_below, default="")
+        queues = filterfalse(self._is_deleted, (queue.subscription_id for queue in machine.queues))
+        return tuple(dict.fromkeys((*self._subscriptions_of(local.topic), *streams, *queues)))
+
+    def _propose(self, local: LocalReplica, command: Command | None) -> None:
+        """Proposes without waiting. If the command is lost, it is due again at the next check."""
+        if command is None:
+            return
+        try:
+            future = local.group.propose(codec.encode(command), expected_term=local.group.term)
+        except RaftRefused as error:
+            logger.debug("group %d: %s not proposed: %s", local.group_id, command, error)
+            return
+        future.add_done_callback(_log_failure)
+
+
+def _log_failure(future: asyncio.Future[object]) -> None:
+    if not future.cancelled():
+        error = future.exception()
+        if error is not None and not isinstance(error, ProposalLost | ProposalOutcomeUnknown):
+            logger.error("maintenance of a partition failed: %r", error)

@@ -1,0 +1,45 @@
+"""Knows which named consumers of a partition's queues are connected, and to which node.
+
+Such a consumer has no session, and stays in its group for ever. The nodes that serve its
+connections therefore report it to the leader, which keeps the reports in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from node.partition.queues.queue import Queue
+
+REPORT_EVERY_S = 5.0
+_VALID_S = 3 * REPORT_EVERY_S
+
+
+class NamedReaders:
+    def __init__(self) -> None:
+        # The loop time until which the names are valid, by subscription id and node.
+        self._reports: dict[str, dict[int, tuple[float, Sequence[bytes]]]] = {}
+
+    def report(self, subscription_id: str, node_id: int, names: Sequence[bytes]) -> None:
+        """Replaces all that the node has reported for this queue."""
+        now = asyncio.get_running_loop().time()
+        if subscription_id not in self._reports:
+            self._reports = {
+                known: reports
+                for known, reports in self._reports.items()
+                if any(until > now for until, _ in reports.values())
+            }
+        self._reports.setdefault(subscription_id, {})[node_id] = now + _VALID_S, names
+
+    def nodes(self, queue: Queue) -> dict[bytes, int]:
+        """Returns the node of each connected consumer, by its name."""
+        if (group := queue.group) is None:
+            return {}
+        now = asyncio.get_running_loop().time()
+        return {
+            name: node_id
+            for node_id, (until, names) in self._reports.get(queue.subscription_id, {}).items()
+            if until > now
+            for name in names
+            if group.consumers.get(name) is not None
+        }

@@ -1,0 +1,58 @@
+"""Reports how far a subscription has progressed in one partition replica."""
+
+from __future__ import annotations
+
+from node.partition.queues.queue import Queue
+from node.store.replica.local import LocalReplica
+from quorumq.v1 import admin_pb2 as pb
+
+
+def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPartition:
+    """Returns the backlog and position. A subscription without a position starts at the first
+    record."""
+    machine = local.store.machine
+    queue = machine.queues.get(subscription_id)
+    if queue is not None:
+        return _queue_progress(local, queue)
+    known = machine.positions.get(subscription_id)
+    position = known.position if known is not None else machine.first_offset
+    owner = machine.positions.owners.get(subscription_id)
+    backlog = machine.count_records(position, machine.shared_end)
+    # Without a backlog, any later records were redriven to another subscription.
+    row = local.store.find(machine.live_offset(position)) if backlog else None
+    age_ms = local.store.stamp().wall_time_ms - row.append_time_ms if row is not None else 0
+    return pb.SubscriptionPartition(
+        partition=local.partition,
+        ack_floor=position,
+        backlog_records=backlog,
+        oldest_unsettled_ms=max(0, age_ms),
+        session_id=owner.session_id if owner is not None else "",
+        generation=known.generation if known is not None else 0,
+        next_offset=machine.next_offset,
+    )
+
+
+def consumers_of(local: LocalReplica, queue: Queue) -> int:
+    """Counts sessions, each consumer of a shared session, and connected named consumers."""
+    further = sum(max(0, presence.consumers - 1) for presence in queue.presence.values())
+    return len(queue.sessions) + further + len(local.named_readers.nodes(queue))
+
+
+def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:
+    machine = local.store.machine
+    now_ms = local.store.stamp().wall_time_ms if local.store.leader_term else machine.wall_time_ms
+    floor = queue.settled.floor
+    oldest = local.store.find(floor) if floor < machine.stable_offset else None
+    return pb.SubscriptionPartition(
+        partition=local.partition,
+        ack_floor=floor,
+        backlog_records=queue.backlog_records(machine.stable_offset),
+        leased_records=queue.leased_records,
+        delayed_records=queue.delayed_records,
+        dead_lettering_records=queue.dead_letter_records,
+        retention_dropped_records=queue.dropped.retention,
+        ttl_dropped_records=queue.dropped.ttl,
+        attempt_limit_dropped_records=queue.dropped.attempt_limit,
+        oldest_unsettled_ms=max(0, now_ms - oldest.append_time_ms) if oldest is not None else 0,
+        next_offset=machine.next_offset,
+    )

@@ -1,0 +1,704 @@
+"""Holds the applied state of a partition replica: its machine, record index and clocks.
+
+PartitionStore implements cluster.interfaces.Machine around the pure machine of node/partition. It
+decodes commands, turns effects into index rows, and builds the commands that depend on a leader's
+clock. Readers see new rows once the turn's write batch is written. Tasks that are woken from here
+run only after that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from cluster.api import NotLeader
+from cluster.interfaces import (
+    CheckpointMeta,
+    Clock,
+    CorruptEntry,
+    CorruptRow,
+    EngineReader,
+    Entry,
+    EntryKind,
+    FrozenState,
+    LogStore,
+    WriteBatch,
+)
+from node.base.counters import NodeCounters
+from node.base.records.ingest import FEATURES
+from node.base.records.skipped import batch_without, columns_without, kept_places
+from node.partition.buckets import SUBSCRIPTION_BUCKETS
+from node.partition.cleanup.delayed_batches import BatchDue
+from node.partition.cleanup.due_trims import DueTrims
+from node.partition.cleanup.holes import Hole
+from node.partition.cleanup.retention import BatchPlace
+from node.partition.commands import (
+    EXPIRE_PRODUCERS_MAX,
+    PRODUCERS_MAX,
+    Append,
+    ChangeGroup,
+    Configure,
+    CorrectTime,
+    DropPositions,
+    EndRedrive,
+    EndTransaction,
+    ExpireProducers,
+    FinishImport,
+    RecordsAppended,
+    RecordsCompacted,
+    Redrive,
+    SetMachineVersion,
+    Settings,
+    StageInputs,
+    Stamp,
+    Trim,
+    Trimmed,
+)
+from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import bytes_of
+from node.store.replica import codec
+from node.store.storage import keys
+from node.store.storage.finished_entries import FinishedEntries
+from node.store.storage.reclaim_mark import ReclaimMark
+from node.store.storage.record_index import OFFSET_MAX, RecordIndex, RecordRow
+
+_COMMAND, _CONFIGURATION = EntryKind.COMMAND, EntryKind.CONFIGURATION
+
+# A row's opaque columns begin with the bytes stored before its batch, its size and its features.
+_ROW_HEAD = struct.Struct("<QIQ")
+# With this among the features, the head is followed by a length and the bits of skipped records.
+_HAS_SKIPPED = 1 << 63
+_SKIPPED_BYTES = struct.Struct("<I")
+
+# Near the limit on producers, idle ones expire after this shorter time.
+_CROWDED_EXPIRY_MS = 3_600_000
+_CROWDED_PRODUCERS = PRODUCERS_MAX * 9 // 10
+_BUCKETS_PER_SCAN = 16
+_AHEAD_MS_MAX = 2_000  # Beyond the skew of two leaders, a wall time this far ahead is corrected.
+_IDLE_MS_MIN = 1_000  # A new leader does not make up for less idle time than this.
+_LEASE_LEFT_MS = 60_000  # It leaves consumers this long to extend their leases.
+_SEEK_ROWS = 8  # a seek in the record index costs about as much as this many steps
+# These commands reveal or remove records or queues, which readers and queue leaders have to learn.
+_AFFECTS_CONSUMERS = frozenset(
+    (DropPositions, Redrive, EndRedrive, CorrectTime, StageInputs, EndTransaction, ChangeGroup)
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredBatch:
+    """Holds a batch as it is stored in the log, possibly with records that are compacted."""
+
+    row: RecordRow
+    batch: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class CreatedSearch:
+    """Reports a step of a search. `row` may hold the record. If it is None, the search continues at
+    `resume_offset`, unless that is None too."""
+
+    row: RecordRow | None
+    resume_offset: int | None
+
+
+class PartitionStore:
+    """Applies a partition's entries and serves its records. It runs on the event loop only.
+
+    - `machine` is read-only for callers, and changes only through `apply`.
+    - `clock_offset_ms()` returns this node's wall clock minus the cluster's time.
+    - `unconfirmed_ms()` returns how much of the cluster's time must not count as age yet.
+    - `uptime_since_ms(time)` returns for how long this node has served since that wall time.
+    - `request_correction(group_id)` is called when `due_correction` may return a command.
+    - `corrections` counts the applied ones, and `is_correcting` holds while one is in flight.
+    - `machine_version` is the version under which the log's first entry is applied.
+    - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
+    - `granters` supply the leases of the next Append to be proposed; see Append.grants.
+    - `consumed` is shared by all stores, and lists the groups whose machine `is_consumed`.
+    """
+
+    def __init__(
+        self,
+        *,
+        group_id: int,
+        reader: EngineReader,
+        log: LogStore,
+        clock: Clock,
+        clock_offset_ms: Callable[[], int],
+        clock_skew_ms_max: int,
+        counters: NodeCounters,
+        machine_version: int,
+        consumed: dict[int, None],
+        is_only_partition: bool = False,
+        unconfirmed_ms: Callable[[], int] = lambda: 0,
+        uptime_since_ms: Callable[[int], int] = lambda _time_ms: 0,
+        request_correction: Callable[[int], None] = lambda _group_id: None,
+    ) -> None:
+        self.group_id = group_id
+        self.is_only_partition = is_only_partition  # of its topic
+        self.machine = PartitionMachine(machine_version)
+        self._first_machine_version = machine_version
+        self.index = RecordIndex(reader, group_id)
+        self.reclaim_mark = ReclaimMark(reader, group_id)
+        self.listeners: list[Callable[[], None]] = []
+        self.granters: list[Callable[[Append], Iterable[int]]] = []
+        self.leader_term = 0
+        self._consumed = consumed
+        self._counters = counters
+        self._log = log
+        self._reader = reader
+        self._clock = clock
+        self._clock_offset_ms = clock_offset_ms
+        self._clock_skew_ms_max = clock_skew_ms_max
+        self._ahead_ms_max = _AHEAD_MS_MAX + 2 * clock_skew_ms_max
+        self._unconfirmed_ms = unconfirmed_ms
+        self._uptime_since_ms = uptime_since_ms
+        self._request_correction = request_correction
+        self.corrections = 0
+        self.is_correcting = False
+        self._live_index = 1
+        self._finished = FinishedEntries()
+        self._restored_holes: tuple[Hole, ...] = ()
+        self._log_time_base_ms = 0
+        self._monotonic_base_ms = 0
+        self._stamped_wall_ms = 0
+        self._expiry_cursor = _BucketCursor()
+        self._drop_cursor = _BucketCursor()
+        self._due_trims = DueTrims(self._due_times)
+
+    # --- cluster.interfaces.Machine --------------------------------------------------------------
+
+    def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
+        """Applies entries. UnknownCommand must stop the replica, NewerMachineVersion the node."""
+        machine, replies, moved = self.machine, list[object](), False
+        for entry in entries:
+            if entry.kind != _COMMAND:
+                machine.skip(entry.index)
+                if entry.kind == _CONFIGURATION and entry.term > self._log.term(entry.index - 1):
+                    machine.lost_majority()
+                replies.append(None)
+                self._finished.add(entry.index, entry.size)
+                continue
+            # Release the cached command: it holds a copy of the batch, and the log keeps the entry.
+            command, entry.command = entry.command or codec.decode(entry.data), None
+            reply, effects = machine.apply(entry.index, entry.term, command)
+            replies.append(reply)
+            if not effects or type(command) is not Append:
+                self._finished.add(entry.index, entry.size)
+            moved |= type(command) in _AFFECTS_CONSUMERS
+            if type(command) is FinishImport:
+                self._continue_clocks()  # the log time jumps to that of the backup
+            elif type(command) is CorrectTime:
+                self._follow_corrections()
+            for effect in effects:
+                moved = True
+                if type(effect) is RecordsAppended:
+                    self.index.put(batch, index_row(effect))
+                elif type(effect) is Trimmed:
+                    self._apply_trim(effect, batch)
+                elif type(effect) is RecordsCompacted and self.leader_term:
+                    self._counters.compacted_records += effect.records
+                    self._counters.compacted_bytes += effect.stored_bytes
+        self._counters.partition_changes += 1
+        self._note_consumed()
+        if moved:
+            self._notify_listeners()
+        return replies
+
+    @property
+    def is_watched(self) -> bool:
+        return bool(self.listeners)
+
+    def freeze(self) -> FrozenState:
+        frozen = self.machine.freeze()
+        frozen.live_index = self.live_index()
+        return frozen
+
+    def mark_all_changed(self) -> None:
+        self.machine.mark_all_changed()
+
+    def live_index(self) -> int:
+        machine = self.machine
+        if machine.first_offset == machine.next_offset:
+            self._live_index = machine.applied_index + 1
+            return self._live_index
+        # If the row is not yet written or is unreadable, the previous bound is still valid.
+        with contextlib.suppress(CorruptRow):
+            first_offset = machine.live_offset(0)
+            row = self.index.find(first_offset)
+            if row is not None and row.base_offset <= first_offset:
+                self._live_index = row.entry_index
+        return self._live_index
+
+    def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
+        """Yields the reader's rows of untrimmed records whose entry index is above `above`."""
+        if (first := self._first_row_above(reader, above)) is None:
+            return
+        for row in self.live_rows(first.base_offset, reader):
+            yield row.entry_index, *self.index.stored(row, reader)
+
+    def finished_bytes(self, below: int) -> int:
+        self._finish_restored_holes()
+        return self._finished.bytes_below(below) + self._compacted_tail_bytes(below)
+
+    def _compacted_tail_bytes(self, below: int) -> int:
+        """Estimates what compaction can reclaim once a checkpoint has shortened the Raft tail."""
+        mark = self.reclaim_mark
+        if not self._log.first_index <= mark.blocked_index < below:
+            return 0
+        _, removed_bytes = self.machine.compacted.above(mark.offset)
+        return min(removed_bytes, self._log.bytes_between(mark.blocked_index, below - 1))
+
+    def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
+        self._finish_restored_holes()
+        if unknown := self._finished.unknown:
+            with contextlib.suppress(CorruptRow):  # Some entries then stay until they are trimmed.
+                rows = self.history(self._reader, unknown.start - 1)
+                self._finished.find(entry_index for entry_index, _, _ in rows)
+        return self._finished.take(below, count_max)
+
+    def _finish_restored_holes(self) -> None:
+        """Schedules the entries of restored holes for deletion. They may still be in the log, if
+        the process died before deleting them or the replica was behind."""
+        holes, self._restored_holes = self._restored_holes, ()
+        self._finished.restored([hole[3:] for hole in holes], self._log.bytes_between)
+
+    def row_range(self) -> tuple[bytes, bytes]:
+        prefix = keys.group_key(self.group_id, keys.RECORD)
+        return prefix, keys.prefix_end(prefix)
+
+    def restore(self, meta: CheckpointMeta | None, segments: Iterable[tuple[bytes, bytes]]) -> None:
+        """Loads a checkpoint. Index rows of later entries may already exist. Those entries were
+        committed, so applying them writes the same rows again."""
+        if meta is None:
+            self.machine = PartitionMachine(self._first_machine_version)
+            self._finished = FinishedEntries()
+        else:
+            self.machine = PartitionMachine.restored(meta.index, segments)
+            self._live_index = meta.live_index
+            last = min(meta.index, self._log.last_index)  # A catch-up copies only records.
+            self._finished = FinishedEntries(range(self._log.first_index, last + 1))
+        self._restored_holes = tuple(self.machine.holes)
+        self._follow_corrections()
+        self._note_consumed()
+        self._notify_listeners()
+
+    def _follow_corrections(self) -> None:
+        """Discards what was derived from the former append times."""
+        corrections = self.machine.time_corrections
+        self.index.correct_times(corrections.append_time_ms if corrections else None)
+        self._due_trims = DueTrims(self._due_times)
+        self.corrections += 1
+        self.is_correcting = False
+
+    def _note_consumed(self) -> None:
+        if self.machine.is_consumed:
+            self._consumed[self.group_id] = None
+        else:
+            self._consumed.pop(self.group_id, None)
+
+    def count_deliveries(self) -> None:
+        """Adds the queues' counts to the node's counters if this replica leads, and resets them."""
+        for name, count in self.machine.queues.take_counts().items():
+            if self.leader_term:
+                setattr(self._counters, name, getattr(self._counters, name) + count)
+
+    def count_delivery(self, row: RecordRow) -> None:
+        """Records the latency of the first delivery of a row's records."""
+        age_ms = self._clock.wall_ms() - row.append_time_ms
+        self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
+
+    def leadership_changed(self, *, term: int, is_leader: bool) -> None:
+        self._counters.partition_changes += 1
+        self.count_deliveries()
+        if is_leader:
+            self._continue_clocks()
+            self._log_time_base_ms += self._unlogged_ms()
+            self._counters.elections_won += 1
+        else:
+            self._counters.elections_lost += 1
+        self.leader_term = term if is_leader else 0
+        self._notify_listeners()
+
+    def _continue_clocks(self) -> None:
+        self._log_time_base_ms = self.machine.log_time_ms
+        self._monotonic_base_ms = self._clock.monotonic_ms()
+        self._stamped_wall_ms = self.machine.wall_time_ms
+        self.is_correcting = False
+
+    def _unlogged_ms(self) -> int:
+        """Returns the time since the last command, which an idle partition would otherwise lose at
+        every election. Part of it may have passed without a leader, so it ends no lease."""
+        machine = self.machine
+        idle_ms = self._uptime_since_ms(machine.wall_time_ms) if machine.wall_time_ms else 0
+        if idle_ms < _IDLE_MS_MIN:
+            return 0
+        ends_ms = (lease.expires_at_ms for one in machine.queues for lease in one.leases.values())
+        if end_ms := min(filter(None, ends_ms), default=0):
+            idle_ms = min(idle_ms, end_ms - machine.log_time_ms - _LEASE_LEFT_MS)
+        return max(0, idle_ms)
+
+    # --- commands that the leader proposes -------------------------------------------------------
+
+    def stamp(self) -> Stamp:
+        """Returns the times for a new command. Neither decreases or precedes the applied state,
+        even across leaders with different clocks, except after a correction. Raises NotLeader."""
+        if not self.leader_term:
+            raise NotLeader("leadership was lost meanwhile")
+        elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
+        wall_ms = self._clock.wall_ms()
+        offset_ms = self._clock_offset_ms()
+        if abs(offset_ms) > self._clock_skew_ms_max:
+            wall_ms -= offset_ms
+            self._counters.skewed_stamps += 1
+        if wall_ms > self._stamped_wall_ms:
+            self._stamped_wall_ms = wall_ms
+        elif wall_ms < self._stamped_wall_ms - self._ahead_ms_max:
+            self._request_correction(self.group_id)
+        return Stamp(self._log_time_base_ms + elapsed_ms, self._stamped_wall_ms)
+
+    def confirmed_ms(self) -> int:
+        """Returns the wall time by which records may be deleted for their age. It lags after a
+        forward jump of the clocks, and is 0 while stored times are wrong. Raises NotLeader."""
+        if self.is_correcting:
+            return 0
+        now = self.stamp()
+        if self.machine.time_corrections.has_refuted(now):
+            self._request_correction(self.group_id)
+            return 0
+        if self._cluster_ms() < now.wall_time_ms - self._ahead_ms_max:
+            now.wall_time_ms = self._cluster_ms()
+        return now.wall_time_ms - self._unconfirmed_ms()
+
+    def _cluster_ms(self) -> int:
+        return self._clock.wall_ms() - self._clock_offset_ms()
+
+    def due_correction(self) -> CorrectTime | None:
+        """Returns a command if wall time is ahead of the cluster's, or was wrongly set back."""
+        if self.is_correcting:
+            return None
+        now_ms, corrections = self._cluster_ms(), self.machine.time_corrections
+        if now_ms < max(self._stamped_wall_ms, self.machine.wall_time_ms) - self._ahead_ms_max:
+            elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
+            return CorrectTime(Stamp(self._log_time_base_ms + elapsed_ms, now_ms))
+        is_due = corrections and corrections.has_refuted(now := self.stamp())
+        return CorrectTime(now) if is_due else None
+
+    def correction_proposed(self, command: CorrectTime) -> None:
+        """Makes the commands behind it carry the corrected time."""
+        self._stamped_wall_ms, self.is_correcting = command.stamp.wall_time_ms, True
+
+    def due_trim(
+        self,
+        *,
+        retention_ms: int,
+        retention_bytes: int,
+        consumed_by: Sequence[str] = (),
+        kept_for: Sequence[str] = (),
+    ) -> Trim | None:
+        """Returns the trim that is due; `DueTrims.next` explains the arguments. It reads a bounded
+        part of the index. Raises CorruptRow.
+
+        The age limit ends at the first record that a subscription in `kept_for` still needs.
+        """
+        cutoff_ms = self.confirmed_ms() - retention_ms if retention_ms > 0 else None
+        if cutoff_ms is not None and kept_for:
+            needed = max(self.machine.first_offset, min(map(self.machine.done_below, kept_for)))
+            if needed < self.machine.next_offset and (batch := self._locate_batch(needed)):
+                cutoff_ms = min(cutoff_ms, batch.append_time_ms)
+        if retention_bytes and self.machine.compacted and self.stored_bytes() <= retention_bytes:
+            retention_bytes = 0  # the total is more accurate than the sizes of single batches
+        return self._due_trims.next(
+            self.machine,
+            self.stamp(),
+            self._locate_batch,
+            cutoff_ms=cutoff_ms,
+            retention_bytes=retention_bytes,
+            consumed_by=consumed_by,
+        )
+
+    @property
+    def is_trim_partial(self) -> bool:
+        """Whether the last `due_trim` ran out of budget, so that another call would find more."""
+        return self._due_trims.is_partial
+
+    def due_expiry(self, is_nameless: Callable[[int], bool]) -> ExpireProducers | None:
+        """Returns a command to expire idle nameless producers. Each call scans a sixteenth."""
+        producers = self.machine.producers
+        if producers.is_empty:
+            return None
+        stamp = self.stamp()
+        expiry_ms = self.machine.settings.producer_expiry_ms
+        if producers.count > _CROWDED_PRODUCERS:
+            expiry_ms = min(expiry_ms, _CROWDED_EXPIRY_MS)
+        due: list[int] = []
+        for bucket in self._expiry_cursor.next(producers.bucket_count):
+            due += filter(is_nameless, producers.idle_in(bucket, stamp.log_time_ms - expiry_ms))
+        due = due[:EXPIRE_PRODUCERS_MAX]
+        return ExpireProducers(stamp, tuple(due), expiry_ms) if due else None
+
+    def due_drop(self, is_deleted: Callable[[str], bool]) -> DropPositions | None:
+        """Returns a command to remove what is left of deleted subscriptions. State remains if the
+        partition had no leader at the time, or if an outdated node used the subscription later.
+        Each call scans a quarter of the positions."""
+        machine = self.machine
+        known = [queue.subscription_id for queue in machine.queues]
+        tables = [table for table in (machine.positions, machine.origins) if not table.is_empty]
+        for bucket in self._drop_cursor.next(SUBSCRIPTION_BUCKETS) if tables else ():
+            for table in tables:
+                known += table.ids_in(bucket)
+        due = tuple(dict.fromkeys(filter(is_deleted, known)))
+        return DropPositions(self.stamp(), due) if due else None
+
+    def due_machine_version(self, version: int) -> SetMachineVersion | None:
+        """Returns a command to raise the machine to `version`, unless it is there already."""
+        is_due = version > self.machine.machine_version
+        return SetMachineVersion(self.stamp(), version) if is_due else None
+
+    def due_configure(self, settings: Settings) -> Configure | None:
+        """Returns a command to apply the topic's settings, if they are newer and differ."""
+        known, version = self.machine.settings, settings.version
+        is_due = version > known.version and settings != replace(known, version=version)
+        return Configure(self.stamp(), settings) if is_due else None
+
+    def grants(self, append: Append) -> tuple[int, ...]:
+        """Returns the leases to add to the next proposed append, for consumers that are waiting."""
+        return tuple(n for granter in self.granters for n in granter(append))
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    def live_rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
+        """Like `index.rows`, but leaves out the batches that are aborted or wholly compacted."""
+        if not self.machine.compacted:
+            return self.index.rows(offset, reader)
+        return self._surviving_rows(offset, reader)
+
+    def _surviving_rows(self, offset: int, reader: EngineReader | None) -> Iterator[RecordRow]:
+        offset = self.machine.compacted.skip(offset)
+        rows = self.index.rows(offset, reader)
+        while (row := next(rows, None)) is not None:
+            if offset < row.base_offset:
+                offset = self.machine.compacted.skip(row.base_offset)
+            if offset < row.next_offset:
+                yield row
+            elif offset - row.next_offset > _SEEK_ROWS * row.record_count:
+                rows = self.index.rows(offset, reader)
+
+    def read(
+        self, offset: int, *, bytes_max: int, end_offset: int | None = None
+    ) -> list[StoredBatch]:
+        """Returns applied batches, from the one that holds `offset` or else the next one.
+
+        Their total size is at most `bytes_max`, but the first is always included. None begins at or
+        beyond `end_offset`, by default the stable offset. The first may begin below `offset`, and
+        the caller must cut it. Raises CorruptEntry or CorruptRow.
+        """
+        machine = self.machine
+        end = machine.stable_offset if end_offset is None else min(machine.next_offset, end_offset)
+        offset = max(offset, machine.first_offset)
+        found: list[StoredBatch] = []
+        size, rows = 0, self.live_rows(offset)
+        while offset < end and (row := next(rows, None)) is not None:
+            size, offset = size + row_bytes(row), row.next_offset
+            if row.base_offset >= end or (found and size > bytes_max):
+                break
+            found.append(StoredBatch(row, self.batch(row)))
+        return found
+
+    def find(self, offset: int) -> RecordRow | None:
+        """Returns the row that holds the offset, or None if no such record is stored."""
+        if not self.machine.first_offset <= offset < self.machine.next_offset:
+            return None
+        if self.machine.compacted.bits(offset, 1):
+            return None
+        row = self.index.find(offset)
+        return row if row is not None and row.base_offset <= offset else None
+
+    def offset_appended_at(self, time_ms: int) -> int:
+        """Returns the first offset appended at or after that time, or else the next offset."""
+        row = self.index.find_by_time(time_ms)
+        found = self.machine.next_offset if row is None else row.base_offset
+        return min(self.machine.live_offset(found), self.machine.next_offset)
+
+    def offset_after_entry(self, index: int) -> int:
+        """Returns the first offset that a later entry has appended, or else the next offset."""
+        row = self._first_row_above(self._reader, index)
+        return self.machine.next_offset if row is None else row.base_offset
+
+    def search_created(
+        self, time_ms: int, *, from_offset: int, rows_max: int = 1_000
+    ) -> CreatedSearch:
+        """Finds the first batch from `from_offset` on with a record created at or after `time_ms`.
+        It stops after `rows_max` rows, so that the caller can yield to the event loop."""
+        offset = max(from_offset, self.machine.first_offset)
+        for seen, row in enumerate(self.live_rows(offset), 1):
+            if row.base_offset >= self.machine.next_offset:
+                break
+            if row.created_max_ms >= time_ms:
+                return CreatedSearch(row, row.next_offset)
+            if seen == rows_max:
+                return CreatedSearch(None, row.next_offset)
+        return CreatedSearch(None, None)
+
+    def stored_bytes(self, offset: int = 0) -> int:
+        """Returns the size of the batches with untrimmed records from `offset` on, without the
+        share of compacted records. Raises CorruptRow."""
+        machine = self.machine
+        offset = max(offset, machine.first_offset)
+        if offset >= machine.next_offset:
+            return 0
+        if not offset and machine.compacted:
+            start_bytes = machine.holes.stored_bytes + machine.compacted.above(0)[1]
+        elif (place := self._locate_batch(offset)) is not None:
+            start_bytes = place.start_bytes
+        else:
+            return 0
+        return max(0, machine.stored_bytes_ever - start_bytes)
+
+    def batch(self, row: RecordRow) -> bytes:
+        """Returns a row's batch, which may lack compacted records. Raises CorruptEntry."""
+        index, why = row.entry_index, "it is not stored"
+        try:
+            if (entry := self._log.entry(index)) is not None:
+                return stored_batch(row, entry.data)
+        except CorruptEntry as error:
+            why = str(error)
+        what = f"what is stored of offsets {row.base_offset} to {row.next_offset - 1} is damaged"
+        raise CorruptEntry(f"{what}: {why}", index=index)
+
+    def _due_times(self, offset: int) -> Iterator[BatchDue]:
+        for row in self.live_rows(offset):
+            due_at_ms = 0
+            if row_features(row) & FEATURES["delay"]:
+                due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
+            yield BatchDue(row.base_offset, row.next_offset, due_at_ms)
+
+    def _locate_batch(self, offset: int) -> BatchPlace | None:
+        row = next(self.live_rows(offset), None)
+        if row is None or row.base_offset >= self.machine.next_offset:
+            return None
+        start_bytes, stored_bytes, _ = _ROW_HEAD.unpack_from(row.columns)
+        _, gone_bytes = self.machine.holes.above(row.base_offset)
+        if compacted := self.machine.compacted:
+            _, removed_bytes = compacted.above(row.base_offset)
+            gone_bytes += removed_bytes
+            stored_bytes -= min(stored_bytes, removed_bytes - compacted.above(row.next_offset)[1])
+        return BatchPlace(
+            row.base_offset,
+            row.next_offset,
+            start_bytes + gone_bytes,
+            row.append_time_ms,
+            stored_bytes,
+            row.entry_index,
+        )
+
+    # --- trimming --------------------------------------------------------------------------------
+
+    def _apply_trim(self, trimmed: Trimmed, batch: WriteBatch) -> None:
+        """Deletes index rows at once. Entries stay until a durable checkpoint covers the trim,
+        because a restart replays them. An unreadable row leaves rows for a later trim instead of
+        failing this one: the result of a command must not depend on a replica's disk."""
+        self.index.delete_below(batch, self._first_row_offset(trimmed.first_offset))
+        for hole in trimmed.holes:
+            self.index.delete(batch, hole.first_offset, hole.next_offset)
+            self._finished.trimmed(hole.first_index, hole.last_index, hole.stored_bytes)
+        if self.leader_term:
+            self._counters.trimmed_records += trimmed.records
+
+    def delete_stale_rows(self, batch: WriteBatch) -> None:
+        self.index.note_copied_rows()
+        for first, end, *_ in (*self.machine.holes, (self.machine.next_offset, OFFSET_MAX)):
+            self.index.delete(batch, first, end)
+
+    def _first_row_offset(self, first_offset: int) -> int:
+        """Returns the base offset of the row that holds `first_offset`, or a lower bound if that
+        row is damaged or not yet written."""
+        try:
+            row = self.index.find(first_offset)
+        except CorruptRow:
+            return 0
+        if row is not None and row.base_offset <= first_offset:
+            return row.base_offset
+        is_in_gap = row is not None and self.machine.compacted.bits(first_offset, 1)
+        return first_offset if is_in_gap or first_offset == self.machine.next_offset else 0
+
+    def _first_row_above(self, reader: EngineReader, above: int) -> RecordRow | None:
+        """Finds, by binary search, the first untrimmed row whose entry index is above `above`."""
+        low, high = self.machine.first_offset, self.machine.next_offset
+        while low < high:
+            middle = (low + high) // 2
+            row = self.index.find(middle, reader)
+            if row is None or row.entry_index > above:
+                high = middle
+            else:
+                low = row.next_offset
+        return self.index.find(low, reader)
+
+    def _notify_listeners(self) -> None:
+        for listener in self.listeners:
+            listener()
+
+
+def row_bytes(row: RecordRow) -> int:
+    """Returns the size of the row's batch, including any skipped records."""
+    return int(_ROW_HEAD.unpack_from(row.columns)[1])
+
+
+def row_features(row: RecordRow) -> int:
+    """Returns the feature bits of the row's batch, as completed by the leader that ingested it."""
+    return int(_ROW_HEAD.unpack_from(row.columns)[2]) & ~_HAS_SKIPPED
+
+
+def row_columns(row: RecordRow) -> bytes:
+    """Returns the Columns message of the row's batch, which is empty if no feature needs it."""
+    return row.columns[_skipped_slice(row).stop :]
+
+
+def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
+    """Returns the row's records from its entry, which may also hold skipped ones."""
+    batch, skipped = codec.batch_of(entry_data), row.columns[_skipped_slice(row)]
+    return batch_without(batch, codec.bits_of(skipped)) if skipped else batch
+
+
+def produced_place(row: RecordRow, offset: int) -> int:
+    """Returns the record's place in the batch as it was produced, with any skipped records."""
+    skipped = codec.bits_of(row.columns[_skipped_slice(row)])
+    return kept_places(row.record_count + skipped.bit_count(), skipped)[offset - row.base_offset]
+
+
+def _skipped_slice(row: RecordRow) -> slice:
+    if not _ROW_HEAD.unpack_from(row.columns)[2] & _HAS_SKIPPED:
+        return slice(_ROW_HEAD.size, _ROW_HEAD.size)
+    start = _ROW_HEAD.size + _SKIPPED_BYTES.size
+    return slice(start, start + _SKIPPED_BYTES.unpack_from(row.columns, _ROW_HEAD.size)[0])
+
+
+def index_row(appended: RecordsAppended) -> RecordRow:
+    features, columns = appended.features, appended.columns
+    if appended.ids:
+        columns = codec.with_entry_ids(columns, appended.ids)
+    if skipped := appended.skipped:
+        bits = bytes_of(skipped)
+        columns = columns_without(columns, appended.record_count, skipped)
+        features, columns = features | _HAS_SKIPPED, _SKIPPED_BYTES.pack(len(bits)) + bits + columns
+    return RecordRow(
+        appended.base_offset,
+        appended.index,
+        appended.record_count,
+        appended.append_time_ms,
+        appended.created_min_ms,
+        appended.created_max_ms,
+        _ROW_HEAD.pack(appended.start_bytes, appended.batch_bytes, features) + columns,
+    )
+
+
+class _BucketCursor:
+    """Cycles through the buckets of a table, a few on each call."""
+
+    def __init__(self) -> None:
+        self._at = 0
+
+    def next(self, bucket_count: int) -> list[int]:
+        begin, self._at = self._at, (self._at + _BUCKETS_PER_SCAN) % bucket_count
+        return [(begin + number) % bucket_count for number in range(_BUCKETS_PER_SCAN)]

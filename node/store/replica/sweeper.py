@@ -1,0 +1,169 @@
+"""Frees the disk space of compacted records, on every replica by itself.
+
+A batch without survivors loses its index row and its entry. Any other is rewritten in place, under
+the same entry index, so that entries still rise with offsets. Only the log's history is changed,
+which Raft never replays or compares. Each step is one atomic write and may be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import islice
+
+from cluster.interfaces import CorruptEntry, CorruptRow, Engine, Entry, StorageError, WriteBatch
+from node.base.counters import NodeCounters
+from node.base.records.ingest import BatchRefused
+from node.base.records.sparse import batch_count, shrunk
+from node.partition.commands import Append
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.pacing import ROW_WORK, WorkPace, work_of
+from node.store.replica.store import row_bytes, stored_batch
+from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES
+from node.store.storage.record_index import OFFSET_MAX, RecordRow
+
+logger = logging.getLogger(__name__)
+
+# Each rewrite shrinks a batch by this share, so all of them write at most three times its size.
+_SAVING_MIN = 0.25
+_STEP_ROWS, _STEP_RECORDS, _STEP_BYTES = 200, 5_000, 1 << 20
+_ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
+_PRESSURE_PAUSE_S = 0.05
+
+
+class CompactionSweeper:
+    """Periodically sweeps all local replicas. `damaged` starts the repair of a replica."""
+
+    def __init__(
+        self,
+        replicas: LocalReplicas,
+        engine: Engine,
+        counters: NodeCounters,
+        *,
+        damaged: Callable[[LocalReplica, StorageError], None],
+        interval_ms: int,
+    ) -> None:
+        self._replicas = replicas
+        self._engine = engine
+        self._counters = counters
+        self._damaged = damaged
+        self._interval_s = interval_ms / 1000
+        self._pace = WorkPace()
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(self._interval_s)
+            for local in [one for one in self._replicas.all() if one.store.machine.compacted]:
+                try:
+                    await self._sweep(local)
+                except (CorruptEntry, CorruptRow) as error:
+                    self._damaged(local, error)
+                except BatchRefused as error:
+                    logger.error("group %d: a batch cannot be rewritten: %s", local.group_id, error)
+
+    @property
+    def _has_room(self) -> bool:
+        return self._engine.room_bytes >= _ROOM_BYTES_MIN
+
+    async def _sweep(self, local: LocalReplica) -> None:
+        mark, compacted = local.store.reclaim_mark, local.store.machine.compacted
+        mark.load()
+        serial = compacted.serial
+        can_resume = mark.offset != OFFSET_MAX and (
+            mark.blocked_index < local.log.first_index if mark.blocked_index else self._has_room
+        )
+        if serial < mark.serial or (serial == mark.serial and not can_resume):
+            return  # a lower serial means that the replica is still replaying its log
+        resume_offset, blocked_index = OFFSET_MAX, 0
+        for offset, end in compacted.changed_ranges(mark.serial, mark.offset):
+            while offset < end and not blocked_index:
+                while self._engine.pressure >= 1.0:  # noqa: ASYNC110 (the engine sends no event)
+                    await asyncio.sleep(_PRESSURE_PAUSE_S)
+                if local.group.failure is not None:
+                    return  # it may have been deleted, so nothing of it may be written
+                may_rewrite = self._has_room
+                rows, blocked = _next_rows(local, offset, end)
+                work = self._reclaim(local, rows, may_rewrite=may_rewrite)
+                if not may_rewrite:
+                    resume_offset = min(resume_offset, offset)
+                if blocked is not None:
+                    resume_offset = min(resume_offset, blocked.base_offset)
+                    blocked_index = blocked.entry_index
+                offset = rows[-1].next_offset if rows else end
+                await self._pace.spend(work)
+        if local.group.failure is None:
+            batch = self._engine.new_batch()
+            mark.put(batch, serial, resume_offset, blocked_index)
+            self._engine.write(batch)
+
+    def _reclaim(self, local: LocalReplica, rows: list[RecordRow], *, may_rewrite: bool) -> int:
+        """Deletes or rewrites these batches as far as that is due. Returns the work done."""
+        machine, work = local.store.machine, ROW_WORK
+        emptied: list[tuple[list[RecordRow], list[int]]] = [([], [])]  # runs, with their sizes
+        rewritten: list[tuple[Entry, int]] = []
+        # All is read first, because damage must not leave the log's accounts ahead of the disk.
+        for row in rows:
+            if machine.live_offset(row.base_offset) >= row.next_offset:
+                entry = local.log.entry(row.entry_index)
+                work += ROW_WORK + work_of(entry.size if entry else 0)
+                emptied[-1][0].append(row)
+                emptied[-1][1].append(entry.size + STORED_OVERHEAD_BYTES if entry else 0)
+                continue
+            removed = machine.compacted.bits(row.base_offset, row.record_count)
+            entry = local.log.entry(row.entry_index) if removed else None
+            work += ROW_WORK + (work_of(entry.size) + row.record_count if entry else 0)
+            if emptied[-1][0]:
+                emptied.append(([], []))
+            if entry is not None and may_rewrite and (new := _without(entry, row, removed)):
+                rewritten.append((new, entry.size - new.size))
+        batch, log_bytes = self._engine.new_batch(), local.log.log_bytes
+        for new, saved_bytes in rewritten:
+            local.log.shrink(batch, new, saved_bytes)
+        runs = [(run, sum(sizes)) for run, sizes in emptied if run]
+        if runs or rewritten:
+            _delete(local, batch, runs)
+            self._engine.write(batch)
+        self._counters.compaction_reclaimed_bytes += log_bytes - local.log.log_bytes
+        return work
+
+
+def _next_rows(
+    local: LocalReplica, offset: int, end: int
+) -> tuple[list[RecordRow], RecordRow | None]:
+    """Returns the rows of one step, and the row after them if its entry is in the Raft tail."""
+    machine, rows = local.store.machine, list[RecordRow]()
+    records = size = 0
+    for row in islice(local.store.index.rows(max(offset, machine.first_offset)), _STEP_ROWS):
+        if row.base_offset >= end or records >= _STEP_RECORDS or size >= _STEP_BYTES:
+            break
+        if row.entry_index >= local.log.first_index:
+            return rows, row
+        rows.append(row)
+        records, size = records + row.record_count, size + row_bytes(row)
+    return rows, None
+
+
+def _without(entry: Entry, row: RecordRow, removed: int) -> Entry | None:
+    """Returns the entry without the removed records, or None if a rewrite is not worthwhile."""
+    batch = stored_batch(row, entry.data)
+    survivors = row.record_count - removed.bit_count()
+    if batch_count(batch) == survivors:
+        return None
+    if (smaller := shrunk(batch, removed, saving_min=_SAVING_MIN)) is None:
+        return None
+    append = codec.decode(entry.data)
+    assert isinstance(append, Append), f"entry {entry.index} holds no records"
+    data = codec.encode(replace(append, batch=smaller))
+    return Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
+
+
+def _delete(
+    local: LocalReplica, batch: WriteBatch, runs: list[tuple[list[RecordRow], int]]
+) -> None:
+    for rows, _ in runs:
+        local.store.index.delete_rows(batch, rows)
+    entries = [(rows[0].entry_index, rows[-1].entry_index, max(1, size)) for rows, size in runs]
+    local.log.delete_runs(batch, entries)

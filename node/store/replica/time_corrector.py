@@ -1,0 +1,81 @@
+"""Corrects the wall time of the partitions led here after the cluster's time has jumped."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+
+from cluster import features
+from cluster.api import RaftRefused
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica, LocalReplicas
+
+logger = logging.getLogger(__name__)
+
+_PAUSE_S = 0.1
+_PARTITIONS_PER_YIELD = 32
+
+
+class TimeCorrector:
+    """Checks all partitions every `interval_ms`, and sooner those that have asked for it."""
+
+    def __init__(self, replicas: LocalReplicas, *, interval_ms: int) -> None:
+        self._replicas = replicas
+        self._interval_s = interval_ms / 1000
+        self._requested: dict[int, None] = {}
+        self._has_requests = asyncio.Event()
+        self._has_warned = False
+
+    def request(self, group_id: int) -> None:
+        self._requested[group_id] = None
+        self._has_requests.set()
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(loop.time() + self._interval_s):
+                    await self._serve_requests()
+            await self._correct_all(self._replicas.led())
+
+    async def _serve_requests(self) -> None:
+        while True:
+            await self._has_requests.wait()
+            self._has_requests.clear()
+            requested, self._requested = self._requested, {}
+            await self._correct_all([one for n in requested if (one := self._replicas.get(n))])
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _correct_all(self, replicas: list[LocalReplica]) -> None:
+        corrected = 0
+        for number, local in enumerate(replicas, 1):
+            corrected += local.group.is_leader and self._correct(local)
+            if number % _PARTITIONS_PER_YIELD == 0:
+                await asyncio.sleep(0)
+        if corrected:
+            logger.warning("correcting the time of %d partitions after a clock jump", corrected)
+
+    def _correct(self, local: LocalReplica) -> bool:
+        store = local.store
+        if not store.leader_term or (command := store.due_correction()) is None:
+            return False
+        if store.machine.machine_version < features.TIME_CORRECTION:
+            if not self._has_warned:
+                logger.warning(
+                    "group %d: its time is ahead of the clock, so delays and expiry stall until"
+                    " all nodes support machine version %d",
+                    local.group_id,
+                    features.TIME_CORRECTION,
+                )
+            self._has_warned = True
+            return False
+        try:
+            future = local.group.propose(codec.encode(command), expected_term=store.leader_term)
+        except RaftRefused as error:
+            logger.debug("group %d: time not corrected: %s", local.group_id, error)
+            return False
+        store.correction_proposed(command)
+        # A lost command is due again at the next leader.
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return True

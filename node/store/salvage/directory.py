@@ -1,0 +1,240 @@
+"""Salvages one data directory into another, and replaces a node's data with the result."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import threading
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from cluster.interfaces import Engine, LostDurableData, StorageError
+from node.base.config import WORKERS_DIRECTORY
+from node.base.startup import DataFolderUnusable, NoDiskRoom
+from node.store.migration.folder import linked_copy
+from node.store.salvage.checksums import Damage
+from node.store.salvage.replicas import Replicas
+from node.store.salvage.rows import SurvivingRows
+from node.store.storage import folder, set_aside
+from node.store.storage.engine import RocksEngine
+from node.store.storage.folder import ENGINE, MARK, REASON, SALVAGED, FolderIdentity
+
+_log = logging.getLogger(__name__)
+
+_BATCH_BYTES = 4 << 20
+_FILE_FINDINGS_MAX = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Salvage:
+    """Describes the data that was salvaged from `source`. No findings mean that it was intact."""
+
+    source: Path
+    identity: FolderIdentity
+    findings: list[str]
+
+
+class Prepared(Exception):
+    """Stops a node that waits empty, so that it restarts with its salvaged data."""
+
+    def __init__(self, salvage: Salvage) -> None:
+        super().__init__(f"the data in {salvage.source} has been salvaged")
+        self._salvage = salvage
+
+    def install(self, empty: folder.DataFolder) -> None:
+        """Raises StartupError."""
+        if empty.cluster_id is not None:
+            return  # The node has joined its cluster after all.
+        empty.engine.close()
+        try:
+            _install(empty.path, self._salvage, self._salvage.source)
+        except OSError as error:
+            raise DataFolderUnusable(f"cannot use the salvaged data: {error}") from error
+        for finding in self._salvage.findings:
+            _log.critical("salvaged %s: %s", self._salvage.source, finding)
+
+
+class _Cancelled(Exception):
+    pass
+
+
+async def prepare(aside: Path, node_id: int) -> Prepared:
+    """Salvages a running node's data in a thread. Raises StartupError."""
+    target, cancelled = aside.parent / SALVAGED, threading.Event()
+    await asyncio.to_thread(shutil.rmtree, target, ignore_errors=True)
+    try:
+        work = partial(build, aside, target, node_id=node_id, cancelled=cancelled)
+        return Prepared(await asyncio.to_thread(work))
+    finally:
+        cancelled.set()
+
+
+def build(
+    source: Path, target: Path, *, node_id: int = 0, cancelled: threading.Event | None = None
+) -> Salvage:
+    """Creates the data directory `target` from the database in `source`, which it only reads.
+
+    This takes as long as copying the data. `node_id` is used only if the source has lost it.
+    Raises StartupError, after which `target` does not exist.
+    """
+    known = _readable_identity(source) or FolderIdentity(node_id, "")
+    try:
+        target.mkdir(parents=True)
+    except OSError as error:
+        raise DataFolderUnusable(f"cannot create {target}: {error}") from error
+    try:
+        _require_space(source, target)
+        return asyncio.run(_build(source, target, known, cancelled or threading.Event()))
+    except BaseException as error:
+        shutil.rmtree(target, ignore_errors=True)
+        if isinstance(error, OSError | StorageError | ValueError | _Cancelled):
+            raise DataFolderUnusable(f"cannot salvage {source}: {error}") from error
+        raise
+
+
+def _install(path: Path, salvage: Salvage, aside: Path) -> None:
+    """Replaces the empty database of a locked directory with the one that was built within it.
+    The findings are kept in `aside`, beside the damaged data. Raises OSError."""
+    set_aside.write_findings(aside, salvage.findings)
+    # If this is interrupted, the node starts empty and salvages the data again.
+    folder.write_identity(path, _unused_identity(salvage.identity))
+    shutil.rmtree(path / ENGINE, ignore_errors=True)
+    for name in (ENGINE, MARK):
+        (path / SALVAGED / name).rename(path / name)
+    folder.write_identity(path, salvage.identity)
+    shutil.rmtree(path / SALVAGED)
+
+
+def salvage_in_place(path: Path, *, node_id: int, dry_run: bool) -> list[Salvage]:
+    """Salvages the directory of a stopped node, and those of its workers. Intact data is not
+    changed, and damaged data is set aside. Raises StartupError."""
+    if is_set_aside := path.name.startswith(folder.SET_ASIDE):
+        if not dry_run and set_aside.unreplaced(path.parent) != path:
+            raise DataFolderUnusable(
+                f"the node has newer data than {path}; use --into to salvage that elsewhere"
+            )
+        path = path if dry_run else path.parent
+    elif not any((path / name).exists() for name in (ENGINE, MARK)):
+        raise DataFolderUnusable(f"{path} is not a data directory of quorumq")
+    if _readable_identity(path) and folder.needs_migration(path):
+        raise DataFolderUnusable(f"{path} must first be converted with `quorumq migrate`")
+    try:
+        lock = folder.take_lock(path)
+        try:
+            paths = [path] if is_set_aside else [path, *_workers_of(path)]
+            return [_in_place(one, node_id, dry_run) for one in paths]
+        finally:
+            os.close(lock)
+    except OSError as error:
+        raise DataFolderUnusable(f"cannot salvage {path}: {error}") from error
+
+
+def salvage_into(source: Path, target: Path, *, node_id: int) -> list[Salvage]:
+    """Builds a new directory for the node, with those of its workers. Raises StartupError."""
+    done = []
+    for one in (source, *_workers_of(source)):
+        data = set_aside.unreplaced(one) or one
+        done.append(build(data, target / one.relative_to(source), node_id=node_id))
+    folder.write_identity(target, done[0].identity)
+    return done
+
+
+def _in_place(path: Path, node_id: int, dry_run: bool) -> Salvage:
+    aside = set_aside.unreplaced(path)
+    shutil.rmtree(path / SALVAGED, ignore_errors=True)
+    reason = set_aside.reason_of(aside or path) if aside or (path / REASON).exists() else ""
+    reason = reason or _open_failure(path)
+    salvage = build(aside or path, path / SALVAGED, node_id=node_id)
+    if not (reason or salvage.findings):
+        known = _readable_identity(path) or FolderIdentity(0, "")
+        mine = salvage.identity
+        if (known.node_id, known.incarnation, known.cluster_id) != (
+            (mine.node_id, mine.incarnation, mine.cluster_id)
+        ):
+            reason = "identity.json is damaged or missing"
+    if reason and not salvage.findings:
+        salvage = replace(salvage, findings=[reason])
+    if dry_run or not salvage.findings:
+        shutil.rmtree(path / SALVAGED)
+    else:
+        _install(path, salvage, aside or folder.move_aside(path, reason or salvage.findings[0]))
+    return salvage
+
+
+async def _build(
+    source: Path, target: Path, known: FolderIdentity, cancelled: threading.Event
+) -> Salvage:
+    damage = Damage()
+    rows = SurvivingRows(source, damage)
+    with contextlib.closing(RocksEngine.create(target / ENGINE, mark_path=target / MARK)) as engine:
+        _copy(rows, engine, cancelled)
+        replicas = Replicas(engine, known)
+        identity = replace(replicas.repair(), format_version=folder.FORMAT_SALVAGED)
+        await engine.sync()
+    folder.write_identity(target, identity)
+    findings = replicas.findings
+    in_files = damage.findings()
+    if count := rows.lost_batches:
+        findings.insert(0, f"{count:,} of the latest writes are lost; each can hold many records")
+    elif in_files and not findings:
+        findings.append("no record is known to be lost")
+    findings += in_files[:_FILE_FINDINGS_MAX]
+    if len(in_files) > _FILE_FINDINGS_MAX:
+        findings.append(f"and {len(in_files) - _FILE_FINDINGS_MAX:,} more faults in files")
+    if rows.lost_batches:
+        findings += replicas.ends()
+    return Salvage(source, identity, findings)
+
+
+def _copy(rows: SurvivingRows, engine: Engine, cancelled: threading.Event) -> None:
+    batch, size = engine.new_batch(), 0
+    for key, value in rows:
+        batch.put(key, value)
+        size += len(key) + len(value)
+        if size >= _BATCH_BYTES:
+            if cancelled.is_set():
+                raise _Cancelled("the node is stopping")
+            engine.write(batch)
+            batch, size = engine.new_batch(), 0
+    engine.write(batch)
+
+
+def _require_space(source: Path, target: Path) -> None:
+    if not (files := list((source / ENGINE).glob("*"))):
+        raise DataFolderUnusable(f"{source} holds no database")
+    needed = sum(file.stat().st_size for file in files) + 4 * folder.ROOM_TO_OPEN_BYTES
+    if (free := shutil.disk_usage(target).free) < needed:
+        raise NoDiskRoom(
+            f"salvaging {source} needs {needed:,} bytes, and its disk has {free:,} free. Add space,"
+            " or use another disk with `quorumq salvage --into`"
+        )
+
+
+def _open_failure(path: Path) -> str:
+    """Returns why a node would set the database aside, or "" if it would open it."""
+    try:
+        with linked_copy(path, SALVAGED) as trial:
+            RocksEngine.open(trial / ENGINE, mark_path=trial / MARK).close()
+    except (LostDurableData, FileNotFoundError) as error:
+        return str(error).replace(f"/{SALVAGED}", "")
+    except StorageError as error:
+        raise DataFolderUnusable(str(error)) from error
+    return ""
+
+
+def _readable_identity(path: Path) -> FolderIdentity | None:
+    with contextlib.suppress(DataFolderUnusable):
+        return folder.read_identity(path)
+    return None
+
+
+def _unused_identity(identity: FolderIdentity) -> FolderIdentity:
+    return FolderIdentity(identity.node_id, "unused", former_cluster_id=identity.cluster_id)
+
+
+def _workers_of(path: Path) -> list[Path]:
+    return sorted(one for one in (path / WORKERS_DIRECTORY).glob("*") if one.name.isdigit())

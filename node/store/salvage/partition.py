@@ -1,0 +1,352 @@
+"""Makes a partition's replica usable with the records that have survived.
+
+A replica whose log is complete up to some entry is left as it is. Any other is replayed into a new
+checkpoint. Records keep their offsets, which the index rows still show after a gap in the log, and
+the offsets of lost records are removed as if by compaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field, replace
+
+from cluster.interfaces import Entry, EntryKind
+from node.base.records.sparse import is_dense, places_of
+from node.partition import commands as c
+from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
+from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import bits_at, run_bits, runs
+from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
+from node.store.replica import codec
+from node.store.replica.store import index_row
+from node.store.salvage.replica import StoredReplica
+from node.store.storage.record_index import RecordIndex, RecordRow
+
+# These refer to leases or generations by numbers that a lost entry may have used up. Applying them
+# could settle the wrong records; omitting them only causes redeliveries.
+_NEED_EVERY_ENTRY = (c.Deliver, c.ChangeGroup, c.AssignPartition, c.Redrive, c.EndRedrive)
+# These would remove or pass the wrong records while the offsets are in doubt.
+_NEED_OFFSETS = (
+    *(c.Trim, c.Compact, c.EndCompaction, c.ChangeEntries),
+    *(c.SeekQueue, c.PurgeQueue, c.CancelRecords, c.CommitPositions, c.OpenQueue),
+)
+
+
+@dataclass(slots=True)
+class PartitionLoss:
+    """Describes a replica that was rebuilt. `lost_entries` compares it with other copies."""
+
+    is_empty: bool = False
+    lost_entries: int = 0
+    lost_offsets: list[Range] = field(default_factory=list)
+    repeats_deliveries: bool = False
+    guessed_offsets: list[Range] = field(default_factory=list)
+    has_guessed_outcomes: bool = False
+    open_transactions: int = 0
+
+
+def salvage_partition(
+    stored: StoredReplica, *, replica_id: int, machine_version: int, queues: Iterable[str]
+) -> PartitionLoss | None:
+    """Returns None if the replica needs no change. `queues` has the ids of its subscriptions."""
+    index, loss = RecordIndex(stored.engine, stored.group_id), PartitionLoss()
+    machine = PartitionMachine(machine_version)
+    if (checkpoint := stored.checkpoint) is not None:
+        machine = PartitionMachine.restored(checkpoint.index, stored.segments)
+    if stored.log and stored.log.last_index and _is_whole(stored, machine, index):
+        return None
+    replay = _Replay(stored, machine, index, loss)
+    if checkpoint is not None and any(_unindexed(machine, index)):
+        history = _Replay(stored, PartitionMachine(machine_version), index, loss)
+        history.follow(machine, checkpoint.live_index)
+        history.run(until=checkpoint.index, next_offset=machine.next_offset)
+        if loss.guessed_offsets:  # The checkpoint's acknowledgements would not match them.
+            replay, machine = history, history.machine
+        else:
+            replay = _Replay(stored, machine, index, loss := PartitionLoss())
+    replay.run()
+    if loss.repeats_deliveries:
+        _repeat_removals(stored, machine, loss.guessed_offsets)
+    for subscription_id in queues:
+        machine.queues.open(subscription_id, machine.live_offset(0), None, index=0)
+    _remove_lost_records(stored, machine, index, loss)
+    loss.open_transactions = len(machine.transactions.open) if loss.repeats_deliveries else 0
+    if not machine.applied_index:
+        loss.is_empty, loss.lost_entries = True, 1
+        machine.skip(1)
+    first = index.find(machine.live_offset(0))
+    machine.mark_all_changed()
+    live_index = machine.applied_index + 1 if first is None else first.entry_index
+    stored.rewrite(machine.freeze(), live_index, replica_id)
+    return loss
+
+
+def surviving_end(stored: StoredReplica) -> tuple[int, int] | None:
+    """Returns the time of a partition's last batch and the offset after it, if it has records.
+
+    Batches that have no index row yet are counted as if none of them were a repeat.
+    """
+    row = RecordIndex(stored.engine, stored.group_id).last()
+    end = None if row is None else (row.append_time_ms, row.next_offset)
+    applied_index = stored.checkpoint.index if stored.checkpoint else 0
+    for entry in stored.entries(max(applied_index, row.entry_index if row else 0) + 1):
+        if isinstance(append := _command(entry), c.Append) and (end or not applied_index):
+            end = append.stamp.wall_time_ms, (end[1] if end else 0) + append.record_count
+    return end
+
+
+def has_appends(stored: StoredReplica) -> bool:
+    return any(isinstance(_command(entry), c.Append) for entry in stored.entries())
+
+
+def _is_whole(stored: StoredReplica, machine: PartitionMachine, index: RecordIndex) -> bool:
+    """Returns whether every record of the checkpoint is readable, and no later one is known."""
+    assert stored.log is not None
+    if (last := index.last()) is not None and last.entry_index > stored.log.last_index:
+        return False
+    return not any(_unindexed(machine, index)) and not any(_unreadable(stored, machine, index))
+
+
+def _unindexed(machine: PartitionMachine, index: RecordIndex) -> Iterator[Range]:
+    """Yields the ranges that contain records and have no index row."""
+    at = machine.first_offset
+    for row in _rows(machine, index):
+        if machine.live_offset(at) < row.base_offset:
+            yield at, row.base_offset
+        at = row.next_offset
+    if machine.live_offset(at) < machine.next_offset:
+        yield at, machine.next_offset
+
+
+def _unreadable(
+    stored: StoredReplica, machine: PartitionMachine, index: RecordIndex
+) -> Iterator[Range]:
+    """Yields the ranges of records that have an index row, but are not in any entry."""
+    for row in _rows(machine, index):
+        if not (missing := machine.stored_bits(row.base_offset, row.record_count)):
+            continue
+        entry = stored.entry(row.entry_index)
+        if entry is not None and isinstance(append := _command(entry), c.Append):
+            batch = bytes(append.batch)
+            if is_dense(batch, append.record_count):
+                continue
+            missing &= ~bits_at(places_of(batch), append.record_count)  # It has been compacted.
+        yield from ((first, last + 1) for first, last in runs(row.base_offset, missing))
+
+
+def _rows(machine: PartitionMachine, index: RecordIndex) -> Iterator[RecordRow]:
+    for row in index.rows(machine.first_offset):
+        if row.base_offset >= machine.next_offset:
+            return
+        yield row
+
+
+def _repeat_removals(stored: StoredReplica, machine: PartitionMachine, spared: list[Range]) -> None:
+    """Removes again what the remains of a checkpoint list as aborted, compacted or deleted."""
+    for name, data in stored.surviving_segments(b"compacted/"):
+        removed = CompactedOffsets()
+        removed.restore(name, data)
+        for first, end in removed.changed_ranges(0, 0):
+            for base in range(first, min(end, machine.stable_offset), CHUNK_OFFSETS):
+                bits = removed.bits(base, min(CHUNK_OFFSETS, machine.stable_offset - base))
+                for low, high in spared:
+                    if (low := max(low, base)) < min(high, base + CHUNK_OFFSETS):
+                        bits &= ~run_bits(low - base, high - low)
+                remove_ranges(machine, [(low, high + 1) for low, high in runs(base, bits)])
+
+
+def _remove_lost_records(
+    stored: StoredReplica, machine: PartitionMachine, index: RecordIndex, loss: PartitionLoss
+) -> None:
+    ranges = sorted((*_unindexed(machine, index), *_unreadable(stored, machine, index)))
+    if ranges and ranges[-1][1] > machine.stable_offset:
+        machine.abort_transactions()  # Only stable records can be removed.
+    for first, end in removable_runs(machine, ranges):
+        if loss.lost_offsets and loss.lost_offsets[-1][1] == first:
+            first, _ = loss.lost_offsets.pop()
+        loss.lost_offsets.append((first, end))
+    loss.lost_entries = max(loss.lost_entries, len(ranges))
+    remove_ranges(machine, ranges)
+    batch = stored.engine.new_batch()
+    for row in index.rows(0):
+        if not machine.stored_bits(row.base_offset, row.record_count):
+            index.delete_rows(batch, [row])
+    stored.engine.write(batch)
+
+
+def _command(entry: Entry) -> c.Command | None:
+    return codec.decode(entry.data) if entry.kind is EntryKind.COMMAND else None
+
+
+class _Replay:
+    """Applies the surviving entries to a machine, and restores their missing index rows.
+
+    Up to the first gap, this is an ordinary replay. After it, the machine may refuse a batch that
+    it once accepted, or the reverse, so the surviving rows decide which batches are stored.
+    """
+
+    def __init__(
+        self,
+        stored: StoredReplica,
+        machine: PartitionMachine,
+        index: RecordIndex,
+        loss: PartitionLoss,
+    ) -> None:
+        self.machine = machine
+        self._stored = stored
+        self._index = index
+        self._loss = loss
+        self._live_offset: Callable[[int], int] = lambda offset: offset
+        self._term = stored.checkpoint.term if stored.checkpoint and machine.applied_index else 0
+        self._has_gap = False
+        self._knows_offset = True  # No lost entry lies between the last row and this point.
+        self._restored_rows = self._rejected_batches = 0  # since the last surviving row
+        self._restored_from = 0  # the offset of the first of these rows
+
+    def follow(self, checkpoint: PartitionMachine, live_index: int) -> None:
+        """Begins at the first record of a later state, and skips the offsets it has removed."""
+        self.machine.first_offset, self._live_offset = (
+            checkpoint.first_offset,
+            checkpoint.live_offset,
+        )
+        self._pass(live_index - 1, checkpoint.first_offset)
+        self._knows_offset = True
+
+    def run(self, until: int = 2**64, next_offset: int = 0) -> None:
+        """Applies the entries up to the index `until`, which end at `next_offset` if given."""
+        machine = self.machine
+        rows = (row for row in self._index.rows(machine.next_offset) if row.entry_index <= until)
+        row = next(rows, None)
+        entries = self._stored.entries(machine.applied_index + 1)
+        for entry in (one for one in entries if one.index <= until):
+            while row is not None and row.entry_index < entry.index:
+                self._pass_row(row)
+                row = next(rows, None)
+            self._pass(entry.index - 1, machine.next_offset)
+            if entry.kind is EntryKind.CONFIGURATION and entry.term > self._term:
+                machine.lost_majority()
+            command, self._term = _command(entry), entry.term
+            if not isinstance(command, c.Append):
+                self._apply(entry, command)
+            elif not self._has_gap:
+                self._store(entry, command)
+            else:
+                # The ends of old transactions were deleted, as were the batches of aborted ones.
+                if entry.index < self._stored.first_index:
+                    self._loss.has_guessed_outcomes |= (
+                        bool(command.transaction) and not command.commits
+                    )
+                    command = replace(command, transaction=None, commits=False, producer=None)
+                self._append(entry, command, row, next_offset if row is None else row.base_offset)
+            if row is not None and row.entry_index == entry.index:
+                self._restored_rows = self._rejected_batches = 0
+                row = next(rows, None)
+        while row is not None:
+            self._pass_row(row)
+            row = next(rows, None)
+        if next_offset:
+            self._align(next_offset)
+            self._pass(until, next_offset)
+
+    def _pass(self, index: int, offset: int) -> None:
+        """Moves over lost entries up to `index`, and over the offsets below `offset`."""
+        machine = self.machine
+        if index > machine.applied_index:
+            self._loss.lost_entries += index - machine.applied_index
+            self._loss.repeats_deliveries = self._has_gap = True
+            self._knows_offset = False
+            machine.skip(index)
+        if offset > machine.next_offset:
+            machine.next_offset = offset
+            machine.stable_offset = machine.transactions.stable_offset(offset)
+
+    def _pass_row(self, row: RecordRow) -> None:
+        self._align(row.base_offset)
+        self._pass(row.entry_index, row.next_offset)
+        self._knows_offset = True
+
+    def _align(self, offset: int) -> None:
+        """Moves to the offset of a surviving row. The rows that were restored since the previous
+        one are certainly right if they fill the space between the two."""
+        is_filled = (
+            self.machine.next_offset <= offset <= self._live_offset(self.machine.next_offset)
+        )
+        if self._restored_rows and (self._rejected_batches or not is_filled):
+            self._loss.guessed_offsets.append((self._restored_from, offset))
+        self._restored_rows = self._rejected_batches = 0
+        self._pass(0, offset)
+        self._knows_offset = True
+
+    def _apply(self, entry: Entry, command: c.Command | None) -> None:
+        if self._has_gap and isinstance(command, c.StageInputs):
+            command = replace(command, acks=())
+        is_omitted = (self._has_gap and isinstance(command, _NEED_EVERY_ENTRY)) or (
+            not self._knows_offset and isinstance(command, _NEED_OFFSETS)
+        )
+        if command is None or is_omitted:
+            self.machine.skip(entry.index)
+        else:
+            self.machine.apply(entry.index, entry.term, command)
+
+    def _append(self, entry: Entry, append: c.Append, row: RecordRow | None, end: int) -> None:
+        """Stores a batch after a gap. `row` is its own or the next; no row begins below `end`."""
+        machine, append = self.machine, replace(append, grants=())
+        if row is not None and row.entry_index == entry.index:
+            self._align(row.base_offset)
+            if append.record_count != row.record_count:  # Some of its records were repeats.
+                append = replace(append, record_count=row.record_count, dedup_ids=(), entries=b"")
+            self._force(entry, append)
+            self._pass(0, row.next_offset)
+        elif append.dedup_id and machine.dedup.find(append.dedup_id, machine.settings, 0):
+            machine.skip(entry.index)
+        elif (row is not None or end) and machine.next_offset + append.record_count > end:
+            self._rejected_batches += 1
+            machine.skip(entry.index)
+        else:
+            if self._live_offset(machine.next_offset) + append.record_count <= end:
+                self._pass(0, self._live_offset(machine.next_offset))
+            if not self._restored_rows:
+                self._restored_from = machine.next_offset
+            self._restored_rows += 1
+            self._store(entry, append, is_forced=True)
+
+    def _force(self, entry: Entry, append: c.Append) -> tuple[c.Effect, ...]:
+        """Stores the batch even if its producer's state is outdated."""
+        machine = self.machine
+        for attempt in (append, _unchecked(append, entry.index), _standalone(append)):
+            machine.applied_index = entry.index - 1
+            reply, effects = machine.apply(entry.index, entry.term, attempt)
+            if effects or (isinstance(reply, c.Appended) and reply.duplicate):
+                break
+        return effects
+
+    def _store(self, entry: Entry, append: c.Append, *, is_forced: bool = False) -> None:
+        if is_forced:
+            effects = self._force(entry, append)
+        else:
+            _, effects = self.machine.apply(entry.index, entry.term, append)
+        for effect in effects:
+            if isinstance(effect, c.RecordsAppended):
+                self._index.put(self._stored.engine.open_batch(), index_row(effect))
+
+
+def _standalone(append: c.Append) -> c.Append:
+    """Returns an append that no state of the machine can refuse."""
+    return replace(
+        _unchecked(append, 0), producer=None, transaction=None, commits=False, entries=b""
+    )
+
+
+def _unchecked(append: c.Append, number: int) -> c.Append:
+    """Returns an append that keeps its transaction, but is not checked for repeats."""
+    producer = append.producer if append.transaction else None
+    return replace(
+        append,
+        producer=producer
+        and replace(producer, base_sequence=number, rules=c.SequenceRules.BATCH_NUMBERS),
+        dedup_id=b"",
+        dedup_ids=(),
+        origin=None,
+        expected_next_offset=None,
+        partition_epoch=0,
+    )

@@ -1,0 +1,142 @@
+"""Inspects what is left of one replica's log and checkpoint, and replaces them if necessary."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cached_property
+from itertools import pairwise
+
+from cluster.interfaces import (
+    CheckpointMeta,
+    Configuration,
+    CorruptEntry,
+    Engine,
+    Entry,
+    FrozenState,
+    HardState,
+)
+from node.store.storage import keys, log_meta
+from node.store.storage.checkpoints import CheckpointStore, CorruptCheckpoint
+from node.store.storage.log_meta import LogMeta, Segment
+from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES, LogSizes
+from node.store.storage.raft_log import RaftLog
+
+_REWRITTEN_KINDS = (
+    keys.CONFIGURATION,
+    keys.CHECKPOINT_META,
+    keys.CHECKPOINT_SEGMENT,
+    keys.STAGED_BYTES,
+    keys.RECLAIMED,
+)
+
+
+class StoredReplica:
+    """Reads a group's rows, any of which may be missing or outdated.
+
+    `checkpoint` is None unless all its `segments` are intact. `log` is None unless it is a valid
+    Raft log that continues the checkpoint, or that begins at index 1.
+    """
+
+    def __init__(self, engine: Engine, group_id: int) -> None:
+        self.engine = engine
+        self.group_id = group_id
+        self.checkpoint: CheckpointMeta | None = None
+        self.segments: list[tuple[bytes, bytes]] = []
+        self.log: RaftLog | None = None
+        with contextlib.suppress(CorruptCheckpoint, CorruptEntry):
+            store = CheckpointStore(engine, group_id)
+            self.segments, self.checkpoint = list(store.segments()), store.meta()
+            log = RaftLog(engine, group_id)
+            self.log = log if self._is_continuous(log) else None
+        self._layout = LogMeta(segments=self._generations())
+
+    @cached_property
+    def first_index(self) -> int:
+        """The index from which the log had no gaps before it was damaged."""
+        if (row := self.engine.get(keys.group_key(self.group_id, keys.LOG_META))) is not None:
+            with contextlib.suppress(ValueError):
+                return LogMeta.decode(row).first_index
+        first = last = 0
+        for entry in self.entries():
+            first, last = first if entry.index == last + 1 else entry.index, entry.index
+        return first
+
+    def _is_continuous(self, log: RaftLog) -> bool:
+        applied_index = self.checkpoint.index if self.checkpoint else 0
+        if not log.first_index - 1 <= applied_index <= log.last_index:
+            return False
+        terms = map(log.term, range(log.first_index - 1, log.last_index + 1))
+        return all(low <= high for low, high in pairwise((*terms, log.hard_state.term)))
+
+    def _generations(self) -> tuple[Segment, ...]:
+        """Derives from the keys which generation holds which entries. The later one wins."""
+        begin = keys.group_key(self.group_id, keys.ENTRY)
+        end, found = keys.prefix_end(begin), list[Segment]()
+        while row := next(self.engine.scan(begin, end), None):
+            generation, index = int.from_bytes(row[0][-12:-8]), int.from_bytes(row[0][-8:])
+            found = [one for one in found if one.first_index < index]
+            found.append(Segment(generation, index if found else 1))
+            begin = keys.entry_prefix(self.group_id, generation + 1)
+        return tuple(found) or LogMeta().segments
+
+    def surviving_segments(self, name_prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields segments of any generation, even if their checkpoint is incomplete."""
+        begin = keys.group_key(self.group_id, keys.CHECKPOINT_SEGMENT)
+        for key, row in self.engine.scan(begin, keys.prefix_end(begin)):
+            if (name := key[len(keys.segment_key(begin, 0, b"")) :]).startswith(name_prefix):
+                with contextlib.suppress(ValueError):
+                    yield name, log_meta.unseal(row)
+
+    def entry(self, index: int) -> Entry | None:
+        row = self.engine.get(self._key(self._layout.generation_of(index), index))
+        try:
+            return None if row is None else Entry.decode(index, row)
+        except ValueError:
+            return None
+
+    def entries(self, first: int = 1) -> Iterator[Entry]:
+        """Yields the intact entries from the index `first` on, in order."""
+        segments = self._layout.segments
+        ends = [*(one.first_index for one in segments[1:]), 2**64 - 1]
+        for segment, end in zip(segments, ends, strict=True):
+            begin = self._key(segment.generation, min(end, max(first, segment.first_index)))
+            for key, row in self.engine.scan(begin, self._key(segment.generation, end)):
+                with contextlib.suppress(ValueError):
+                    yield Entry.decode(int.from_bytes(key[-8:]), row)
+
+    def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None:
+        """Makes `state` the checkpoint of an empty log. Entries from `live_index` on stay as its
+        history, and the replica becomes the only voter."""
+        batch, index = self.engine.new_batch(), state.applied_index
+        sizes, term = LogSizes(live_index), self.checkpoint.term if self.checkpoint else 1
+        for entry in self.entries():
+            term = max(term, entry.term)
+            if live_index <= entry.index <= index:
+                sizes.add(entry.index, entry.size + STORED_OVERHEAD_BYTES)
+        sizes.add(index, 0)
+        for segment in self._layout.segments:
+            generation = segment.generation
+            batch.delete_range(self._key(generation, 0), self._key(generation, live_index))
+            batch.delete_range(self._key(generation, index + 1), self._key(generation + 1, 0))
+        for kind in _REWRITTEN_KINDS:
+            prefix = keys.group_key(self.group_id, kind)
+            batch.delete_range(prefix, keys.prefix_end(prefix))
+        voters = Configuration.of((replica_id,))
+        meta = replace(self._layout, first_index=index + 1, base_term=term, base=(index, voters))
+        for kind, row in (
+            (keys.LOG_META, meta.encode()),
+            (keys.LAST_INDEX, log_meta.encode_last_index(index)),
+            (keys.HARD_STATE, log_meta.encode_hard_state(HardState(term, 0, index))),
+            (keys.LOG_SIZES, sizes.encode(index + 1)),
+        ):
+            batch.put(keys.group_key(self.group_id, kind), row)
+        self.engine.write(batch)
+        batch, checkpoints = self.engine.new_batch(), CheckpointStore(self.engine, self.group_id)
+        checkpoints.stage(batch, state.changed_segments())
+        checkpoints.put(batch, CheckpointMeta(index, term, voters, live_index))
+        self.engine.write(batch)
+
+    def _key(self, generation: int, index: int) -> bytes:
+        return keys.index_key(keys.entry_prefix(self.group_id, generation), index)

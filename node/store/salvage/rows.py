@@ -1,0 +1,93 @@
+"""Merges the readable parts of a database's files into the newest surviving version of each row.
+
+Sequence numbers decide which version is the newest, so RocksDB's manifest is not needed. Where a
+version is lost, an older one or a deleted row can appear instead. The modules that interpret the
+rows therefore check them against each other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import attrgetter
+from pathlib import Path
+
+from node.store.salvage.checksums import Damage
+from node.store.salvage.tables import BLOB, RANGE_DELETION, VALUE, Table, Version, read_blob
+from node.store.salvage.wal import read_batches
+from node.store.storage.durability import DurableMark
+from node.store.storage.folder import ENGINE, MARK, PRESERVED_LOGS
+from node.store.storage.keys import COMMIT_NUMBER
+
+
+class SurvivingRows:
+    """Reads the database in a data directory without changing it. Raises OSError.
+
+    `lost_batches` counts the latest durable writes that are known to be missing.
+    """
+
+    def __init__(self, directory: Path, damage: Damage) -> None:
+        self._directory = directory
+        self._damage = damage
+        self._tables = [Table(path, damage) for path in (directory / ENGINE).glob("*.sst")]
+        last_versions = (one for table in self._tables for one in table.last_versions())
+        flushed = max(map(_batch_number, last_versions), default=0)
+        self._logged: list[Version] = []
+        numbers = set[int]()
+        # A failed open has deleted the logs, but they were linked into another directory before.
+        for name in (ENGINE, PRESERVED_LOGS):
+            for path in (directory / name).glob("*.log"):
+                for batch in filter(None, read_batches(path, damage)):
+                    # Older batches are in the tables, which may have dropped their later deletions.
+                    if (number := _batch_number(batch[-1])) > flushed and number not in numbers:
+                        numbers.add(number)
+                        self._logged += batch
+        self.lost_batches = max(flushed, self._marked_number(), *numbers) - flushed - len(numbers)
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the keys and values in order."""
+        deletions = _RangeDeletions(
+            [one for table in self._tables for one in table.range_deletions]
+            + [one for one in self._logged if one.kind == RANGE_DELETION]
+        )
+        logged = sorted(one for one in self._logged if one.kind != RANGE_DELETION)
+        merged = heapq.merge(logged, *(table.versions() for table in self._tables))
+        for key, versions in groupby(merged, attrgetter("key")):
+            newest = next(versions)
+            if key == COMMIT_NUMBER or deletions.cover(newest):
+                continue
+            if newest.kind == VALUE:
+                yield key, newest.value
+            elif newest.kind == BLOB:
+                value = read_blob(self._directory / ENGINE, newest, self._damage)
+                if value is not None:
+                    yield key, value
+
+    def _marked_number(self) -> int:
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            return DurableMark.read(self._directory / MARK)
+        self._damage.note(self._directory / MARK, "it is unknown whether the last writes are lost")
+        return 0
+
+
+class _RangeDeletions:
+    """Tests versions, in the order of their keys, against the ranges that were deleted."""
+
+    def __init__(self, deletions: Iterable[Version]) -> None:
+        self._ahead = sorted(deletions, reverse=True)
+        self._begun: list[tuple[int, bytes]] = []  # a heap of negated sequences and ends
+
+    def cover(self, version: Version) -> bool:
+        while self._ahead and self._ahead[-1].key <= version.key:
+            deletion = self._ahead.pop()
+            heapq.heappush(self._begun, (deletion.negated_sequence, deletion.value))
+        while self._begun and self._begun[0][1] <= version.key:
+            heapq.heappop(self._begun)
+        return bool(self._begun) and self._begun[0][0] < version.negated_sequence
+
+
+def _batch_number(version: Version) -> int:
+    """Returns 0 for any other row than the one with which every batch ends."""
+    return int.from_bytes(version.value) if version.key == COMMIT_NUMBER else 0

@@ -1,0 +1,159 @@
+"""Monitors the free space and the flush latency of the node's disk.
+
+A failed write stops the node, so it acts before the disk is full. Below `disk_free_bytes_min` it
+rejects appends and transfers its leaderships once. It still serves reads and follows, so that no
+group loses its quorum, and it accepts appends again when space returns.
+
+A node whose flushes stay slow also transfers its leaderships: it is adequate as a follower, but as
+a leader it would delay every request. While either condition lasts, the node asks its peers to give
+it no leaderships. It also reports a full disk, so that they rely on it less.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from cluster.tasks import TaskGroup
+from node.store.storage.set_aside import SetAsideData
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S = 0.1  # Within a second, a fast disk could fill the remaining space.
+_SLOW_COOLDOWN_S = 60.0  # Leadership is avoided for this long after the last slow flush.
+_HYSTERESIS = 1.1  # A full disk recovers at this multiple of the minimum free space.
+_STALL_S = 5.0
+_SLOW_FLUSHES_MIN = 5  # in a row with a slow mean; one long stall does not predict the next
+
+
+class DiskRoom(Protocol):
+    """Reports the current space on the data disk. While it is `full`, the node rejects appends."""
+
+    @property
+    def free_bytes(self) -> int: ...
+    @property
+    def total_bytes(self) -> int: ...
+    @property
+    def full(self) -> bool: ...
+    @property
+    def set_aside(self) -> SetAsideData: ...
+
+
+class Disk(Protocol):
+    """Lists what `DiskWatch` needs from the data folder."""
+
+    def disk_free_bytes(self) -> int: ...
+    def disk_total_bytes(self) -> int: ...
+    def flush_mean_ms(self) -> tuple[int, float]:
+        """Returns the number of flushes so far, and the moving average of their duration."""
+
+    def flush_running_s(self) -> float:
+        """Returns the age of the running flush, or 0 if there is none."""
+
+    def restore_ballast(self) -> bool:
+        """Reserves again the space that a node needs to start on a full disk."""
+
+
+class DiskWatch:
+    """Polls the disk, and implements `DiskRoom` for the services."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        *,
+        disk_free_bytes_min: int,
+        flush_slow_ms: int,
+        hand_over: Callable[[], Awaitable[None]],
+        set_avoids_leadership: Callable[[bool], None],
+        set_disk_full: Callable[[bool], None],
+        set_aside: SetAsideData | None = None,
+    ) -> None:
+        self.set_aside = set_aside or SetAsideData(None)
+        self._disk = disk
+        self._free_min = disk_free_bytes_min
+        self._flush_slow_ms = flush_slow_ms
+        self._hand_over = hand_over
+        self._set_avoids_leadership = set_avoids_leadership
+        self._set_disk_full = set_disk_full
+        self._flushes_before_slow = 0  # the flush count before the current run of slow ones
+        self._slow_until = 0.0
+        self._is_stalled = False
+        self.full = False
+        self.free_bytes = disk.disk_free_bytes()
+
+    @property
+    def total_bytes(self) -> int:
+        return self._disk.disk_total_bytes()
+
+    async def run(self) -> None:
+        """Polls in two tasks, because the disk can fill during a handover, which takes seconds."""
+        async with TaskGroup("disk watch") as tasks:
+            tasks.start(_poll(self._check_space), name="room")
+            tasks.start(_poll(self._check_latency), name="speed")
+
+    async def look(self) -> None:
+        await self._check_space()
+        await self._check_latency()
+
+    async def _check_space(self) -> None:
+        self.free_bytes = self._disk.disk_free_bytes()
+        if not self.full and self.free_bytes < self._free_min:
+            self.full = True
+            self._set_disk_full(True)
+            self._set_avoids_leadership(True)
+            logger.error(
+                "the disk has %d bytes free, less than %d: this node refuses records",
+                self.free_bytes,
+                self._free_min,
+            )
+            await self._hand_over()
+        elif self.full and self.free_bytes >= self._free_min * _HYSTERESIS:
+            self.full = False
+            self._set_disk_full(False)
+            logger.warning(
+                "the disk has %d bytes free again: this node takes records", self.free_bytes
+            )
+            self._disk.restore_ballast()
+
+    async def _check_latency(self) -> None:
+        self._log_stall()
+        flushes, mean_ms = self._disk.flush_mean_ms()
+        now = asyncio.get_running_loop().time()
+        if (
+            self._is_slow()
+            and mean_ms >= self._flush_slow_ms
+            and flushes > self._flushes_before_slow
+        ):
+            self._slow_until = now + _SLOW_COOLDOWN_S
+        self._set_avoids_leadership(self.full or self._is_slow())
+        if mean_ms < self._flush_slow_ms or self._is_slow():
+            self._flushes_before_slow = flushes
+        if flushes - self._flushes_before_slow < _SLOW_FLUSHES_MIN:
+            return
+        self._slow_until = now + _SLOW_COOLDOWN_S
+        self._set_avoids_leadership(True)
+        logger.warning("the disk takes %.0f ms to flush: leaderships are handed over", mean_ms)
+        await self._hand_over()
+
+    def _log_stall(self) -> None:
+        running_s = self._disk.flush_running_s()
+        before, self._is_stalled = self._is_stalled, running_s > _STALL_S
+        if self._is_stalled and not before:
+            text = (
+                "the disk has not finished a flush for %.0f s: this node stores nothing until then"
+            )
+            logger.error(text, running_s)
+        elif before and not self._is_stalled:
+            logger.warning("the disk flushes again")
+
+    def _is_slow(self) -> bool:
+        """Returns whether the disk was found slow within the cooldown period."""
+        return asyncio.get_running_loop().time() < self._slow_until
+
+
+async def _poll(check: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await check()
+        await asyncio.sleep(_INTERVAL_S)

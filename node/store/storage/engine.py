@@ -1,0 +1,449 @@
+"""Implements the storage engine: one RocksDB column family, shared by all groups of a node.
+
+Only this module, engine_options.py and engine_compaction.py import rocksdict. The design follows
+from the measured behaviour of rocksdict 0.3.29:
+
+- `write` holds the GIL, even during its fsync. Batches are therefore written unsynced on the event
+  loop, and a writer thread calls `flush_wal(True)`, which releases the GIL. A running flush does
+  not delay writes.
+- Iterators have several defects, which iteration.py works around.
+- A stalled write blocks while it holds the GIL. RocksDB's stall limits are therefore set out of
+  reach, except for the number of memtables, and `pressure` makes the node stop accepting appends
+  long before that limit.
+- The first read after a range deletion sorts all range tombstones of the memtable again, and a
+  memtable lasts for days under light traffic. The engine therefore flushes it after a fixed number
+  of them. (rocksdict has no setter for RocksDB's `memtable_max_range_deletions`.)
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import struct
+import sys
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import rocksdict
+
+from cluster.interfaces import CorruptRow, LostDurableData, StorageError, WriteBatch
+from node.store.storage.durability import DurableMark, Flusher, FlushStatistics
+from node.store.storage.engine_compaction import Compactor
+from node.store.storage.engine_options import (
+    LEVEL_ZERO_FILES_MAX,
+    WRITE_BUFFERS_MAX,
+    open_rocksdb,
+    open_tables,
+)
+from node.store.storage.engine_options import EngineSettings as EngineSettings
+from node.store.storage.iteration import PinnedIterator, read_error, scan_backward, scan_forward
+from node.store.storage.keys import COMMIT_NUMBER
+
+_log = logging.getLogger(__name__)
+
+# A thread that released the GIL waits this long to regain it from a busy event loop. With Python's
+# default of 5 ms, a busy loop limited syncs to 161 per second.
+_SWITCH_INTERVAL_S = 0.0005
+_SAMPLE_INTERVAL_S = 0.05
+
+# A write-ahead log begins with its own number and the sequence number of its first write.
+_WAL_HEAD = struct.Struct("<7xIQ")
+
+RANGE_TOMBSTONES_MAX = 1_000  # in one memtable
+# Levels 0 and 1 are compacted as a whole. That takes the space of this many write buffers,
+# regardless of how much is stored.
+_COMPACTION_WRITE_BUFFERS = 10
+
+# These failures to open are caused by the environment and not by the data, so a retry may succeed.
+_ENVIRONMENT_ERRORS = (
+    "no space left",
+    "permission denied",
+    "too many open files",
+    "cannot allocate memory",
+    "read-only file system",
+    "input/output error",
+    "lock hold by current process",
+    "resource temporarily unavailable",
+    "while lock file",
+    "disk quota exceeded",
+)
+
+
+class _Batch:
+    """Wraps a write batch and counts its range deletions."""
+
+    __slots__ = ("delete", "put", "range_tombstones", "raw")
+
+    def __init__(self) -> None:
+        self.raw = rocksdict.WriteBatch(raw_mode=True)
+        # Bound directly, so that the frequent operations cost no Python call.
+        self.put = self.raw.put
+        self.delete = self.raw.delete
+        self.range_tombstones = 0
+
+    def delete_range(self, begin: bytes, end: bytes) -> None:
+        self.raw.delete_range(begin, end)
+        self.range_tombstones += 1
+
+
+class RocksEngine:
+    """Implements `Engine` in a directory. Use `create` or `open` to obtain one.
+
+    Everything but the flush runs on the event loop's thread. The first failure of a write, a flush
+    or the mark poisons the engine, and every later call raises StorageError. Retrying would be
+    unsafe: a second fsync can succeed after the kernel has dropped the unwritten pages.
+    """
+
+    def __init__(
+        self, database: rocksdict.Rdict, mark: DurableMark, path: Path, settings: EngineSettings
+    ) -> None:
+        self._database = database
+        self._compaction_bytes_max = _COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes
+        self._mark = mark
+        self._path = path
+        self._commit_number = mark.number
+        self._open_batch: _Batch | None = None
+        self._poison: StorageError | None = None
+        self._closed = False
+        self._snapshots = weakref.WeakSet[PinnedIterator]()
+        self._range_tombstones = 0  # written since the last flush that they caused
+        self._pressure = self._pressure_sampled_at = 0.0
+        self._available_bytes, self._space_sampled_at = 0, 0.0
+        self.recovered_number = mark.number
+        self._compactor = Compactor(database, path)
+        sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
+        self._flusher = Flusher(lambda: self._database.flush_wal(True), mark, self._attempt)
+
+    @classmethod
+    def create(
+        cls, path: Path, *, mark_path: Path, settings: EngineSettings | None = None
+    ) -> RocksEngine:
+        """Creates an empty engine. Neither path may exist. Raises StorageError."""
+        assert not path.exists(), f"{path} exists"
+        settings = settings or EngineSettings()
+        try:
+            database = open_rocksdb(path, settings)
+            return cls(database, DurableMark.create(mark_path), path, settings)
+        except Exception as error:
+            raise StorageError(f"cannot create an engine in {path}: {error}") from error
+
+    @classmethod
+    def open(
+        cls, path: Path, *, mark_path: Path, settings: EngineSettings | None = None
+    ) -> RocksEngine:
+        """Recovers all durable batches and possibly some later ones, and makes them all durable.
+
+        Raises LostDurableData, or StorageError for a cause such as disk space or permissions.
+        """
+        if not path.is_dir() or not mark_path.is_file():
+            missing = mark_path if path.is_dir() else path
+            raise LostDurableData(f"{missing} is missing")
+        settings = settings or EngineSettings()
+        kept = _preserve_wal_files(path)
+        mark = _open_mark(mark_path)
+        try:
+            _check_manifest(path, settings, mark.number)
+            database = _open_database(path, settings, open_rocksdb)
+            recovered = _last_batch_number(database)
+        except StorageError:
+            mark.close()
+            raise
+        if recovered < mark.number:
+            database.close()
+            mark.close()
+            raise _ends_early(path, mark.number, recovered)
+        shutil.rmtree(kept)
+        # RocksDB writes what it recovers to a synced table file before it opens. Everything that is
+        # readable now survives a power failure, even if it was only in the page cache.
+        mark.set(recovered)
+        return cls(database, mark, path, settings)
+
+    # Reading
+
+    def get(self, key: bytes) -> bytes | None:
+        self._write_open_batch()
+        try:
+            value: bytes | None = self._database.get(key)
+        except Exception as error:
+            raise read_error(error, f"cannot read {key.hex()}") from error
+        return value
+
+    def scan(
+        self, begin: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Iterates over the range as it is at the time of the call."""
+        self._write_open_batch()
+        options = rocksdict.ReadOptions()
+        options.set_iterate_upper_bound(end)
+        iterator = self._database.iter(options)
+        return (scan_backward if reverse else scan_forward)(iterator, begin, options)
+
+    def snapshot(self) -> PinnedIterator:
+        """Returns a snapshot. Close it soon, because it pins the current memtables and files."""
+        self._write_open_batch()
+        snapshot = PinnedIterator(self._database.iter())
+        self._snapshots.add(snapshot)
+        return snapshot
+
+    # Writing
+
+    @property
+    def commit_number(self) -> int:
+        """The number of the last batch written."""
+        return self._commit_number
+
+    @property
+    def durable_number(self) -> int:
+        """The number of the last batch that is known to be durable."""
+        return self._flusher.durable_number
+
+    @property
+    def flushes(self) -> FlushStatistics:
+        return self._flusher.statistics
+
+    def new_batch(self) -> WriteBatch:
+        return _Batch()
+
+    def open_batch(self) -> WriteBatch:
+        if self._open_batch is None:
+            self._open_batch = _Batch()
+        return self._open_batch
+
+    def write(self, batch: WriteBatch) -> None:
+        assert isinstance(batch, _Batch), f"not a batch of this engine: {batch!r}"
+        is_open_batch = batch is self._open_batch
+        self._write_open_batch()
+        if not is_open_batch:
+            self._write(batch)
+
+    def _write_open_batch(self) -> None:
+        """Precedes every use of the database. Raises StorageError if the engine is unusable."""
+        if self._poison is not None:
+            raise type(self._poison)(f"the engine has failed: {self._poison}") from self._poison
+        if self._closed:
+            raise StorageError("the engine is closed")
+        if (batch := self._open_batch) is not None:
+            self._open_batch = None
+            self._write(batch)
+
+    def _write(self, batch: _Batch) -> None:
+        number = self._commit_number + 1
+        try:
+            batch.put(COMMIT_NUMBER, number.to_bytes(8, "big"))
+            self._database.write(batch.raw)
+        except Exception as error:
+            raise self._poisoned(f"cannot write batch {number}: {error}") from error
+        self._commit_number = number
+        self._range_tombstones += batch.range_tombstones
+        if self._range_tombstones >= RANGE_TOMBSTONES_MAX:
+            self._flush_memtable()
+
+    def _flush_memtable(self) -> None:
+        """Starts a background flush, unless that could stall the caller or fill the disk."""
+        if self.figure("num-immutable-mem-table") or self.pressure >= 1:
+            return
+        if self.room_bytes < self._compaction_bytes_max:
+            return
+        self._range_tombstones = 0
+        try:
+            self._database.flush(wait=False)
+        except Exception as error:
+            raise self._poisoned(f"cannot flush the memtable: {error}") from error
+
+    async def sync(self) -> None:
+        """Makes all written batches durable. Returns at once if they already are."""
+        self._write_open_batch()
+        await self._flusher.sync(self._commit_number)
+
+    def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
+        self._write_open_batch()
+        self._flusher.start_sync(self._commit_number, done)
+
+    @property
+    def pressure(self) -> float:
+        """Reaches 1.0 at half the backlog at which RocksDB stalls. It is cached for 50 ms."""
+        now = time.monotonic()
+        if now - self._pressure_sampled_at >= _SAMPLE_INTERVAL_S and not self._closed:
+            self._pressure_sampled_at = now
+            self._pressure = max(
+                self.figure("num-immutable-mem-table") * 2 / WRITE_BUFFERS_MAX,
+                self.figure("num-files-at-level0") * 2 / LEVEL_ZERO_FILES_MAX,
+                float(self.figure("is-write-stopped")),
+            )
+        return self._pressure
+
+    @property
+    def room_bytes(self) -> int:
+        """The free space less the memtables. Every append reads it, so it is cached for 50 ms."""
+        now = time.monotonic()
+        if now - self._space_sampled_at >= _SAMPLE_INTERVAL_S and not self._closed:
+            self._space_sampled_at = now
+            in_memory = self.figure("cur-size-all-mem-tables")
+            self._available_bytes = max(0, self.disk_free_bytes() - in_memory)
+        return self._available_bytes
+
+    # Maintenance
+
+    async def compact_range(
+        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
+    ) -> None:
+        """Frees the space of deleted data in begin <= key < end, including values in blob files.
+
+        Compactions run one at a time in a thread, and may take minutes. Raises StorageError.
+        """
+        self._write_open_batch()
+        await self._compactor.compact(begin, end, rewritten_bytes_max)
+
+    async def collect_garbage(self, is_due: bool) -> None:
+        """Turns blob garbage collection in automatic compactions on or off."""
+        await self._compactor.collect_garbage(is_due)
+
+    def stored_bytes(self) -> int:
+        """Returns the size of the live files, excluding the write-ahead log."""
+        return self.figure("live-sst-files-size") + self.figure("live-blob-file-size")
+
+    def garbage_bytes(self) -> int:
+        """Returns the size of the blob garbage that compactions have found so far."""
+        return self.figure("live-blob-file-garbage-size")
+
+    def compaction_bytes(self) -> int:
+        """Returns the space that a compaction needs for tables before it can delete its inputs."""
+        return min(self.figure("live-sst-files-size"), self._compaction_bytes_max)
+
+    def disk_free_bytes(self) -> int:
+        """Returns the file system space available to this process. Raises StorageError."""
+        try:
+            status = os.statvfs(self._path)
+        except OSError as error:
+            raise StorageError(f"cannot ask for the room on {self._path}: {error}") from error
+        return status.f_bavail * status.f_frsize
+
+    def flush_running_s(self) -> float:
+        """Returns the age of the running flush, or 0 if there is none."""
+        return self._flusher.running_s()
+
+    def figure(self, name: str) -> int:
+        """Returns an integer property of RocksDB, or 0 if it has no value."""
+        return self._database.property_int_value(f"rocksdb.{name}") or 0
+
+    def close(self) -> None:
+        """Closes the engine, if it is open. Unsynced writes may be lost, as in a crash.
+
+        It closes the snapshots. Finish all scans first, because they keep the files locked.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        for snapshot in self._snapshots:
+            snapshot.close()
+        self._flusher.close()
+        self._compactor.close()
+        try:
+            self._database.close()
+        except Exception as error:
+            # No acknowledged write depends on a clean close, which always fails after an I/O error.
+            _log.info("closing the engine in %s: %s", self._path, error)
+        del self._database  # Dropping the last reference releases what `close` could not.
+        self._mark.close()
+
+    def _poisoned(self, message: str) -> StorageError:
+        # A compaction that reads a corrupt file stops all writes, and would do so after a restart.
+        error = (LostDurableData if "Corruption: " in message else StorageError)(message)
+        if self._poison is None:
+            self._poison = error
+            _log.critical("storage has failed and will not be used again: %s", message)
+        return error
+
+    def _attempt(self, operation: Callable[[], None], what: str) -> StorageError | None:
+        """Implements `Attempt` for the writer thread. A failed flush is never retried."""
+        if self._poison is not None:
+            return self._poison
+        try:
+            operation()
+        except Exception as error:
+            return self._poisoned(f"{what} failed: {error}")
+        return None
+
+
+def _preserve_wal_files(path: Path) -> Path:
+    """Hard-links the write-ahead log files into a directory beside the engine, and returns it.
+
+    Opening may permanently drop everything after a corrupt record. The links stay until the open is
+    known to have lost nothing.
+    """
+    kept = path.parent / "logs-before-open"
+    try:
+        kept.mkdir(exist_ok=True)
+        for log in sorted(path.glob("*.log")):
+            link = kept / log.name
+            if not link.exists():
+                link.hardlink_to(log)
+    except OSError as error:
+        raise StorageError(f"cannot prepare {path} for opening: {error}") from error
+    return kept
+
+
+def _open_mark(path: Path) -> DurableMark:
+    try:
+        return DurableMark.open(path)
+    except OSError as error:
+        raise StorageError(f"cannot open {path}: {error}") from error
+    except ValueError as error:
+        raise LostDurableData(str(error)) from error
+
+
+def _check_manifest(path: Path, settings: EngineSettings, durable_number: int) -> None:
+    """Raises LostDurableData unless the write-ahead logs continue the tables in the manifest.
+
+    RocksDB accepts a truncated manifest, and deletes the tables that it no longer lists.
+    """
+    firsts = []
+    try:
+        for log in path.glob("*.log"):
+            with log.open("rb") as file:
+                number, first = _WAL_HEAD.unpack(file.read(_WAL_HEAD.size).ljust(_WAL_HEAD.size))
+            firsts += [first] if number == int(log.stem) else []
+    except OSError as error:
+        raise StorageError(f"cannot read the logs in {path}: {error}") from error
+    tables = _open_database(path, settings, open_tables)
+    try:
+        sequence, flushed = tables.latest_sequence_number(), _last_batch_number(tables)
+    finally:
+        del tables  # Closing would try to flush.
+    if not firsts and flushed < durable_number:
+        raise _ends_early(path, durable_number, flushed)
+    if min(firsts, default=0) > sequence + 1:
+        raise LostDurableData(f"the manifest or a write-ahead log in {path} is incomplete")
+
+
+def _ends_early(path: Path, durable_number: int, last: int) -> LostDurableData:
+    return LostDurableData(
+        f"batch {durable_number} was durable in {path}, and {last} is the last one that can be"
+        " read: its log is damaged"
+    )
+
+
+def _open_database(
+    path: Path, settings: EngineSettings, opener: Callable[[Path, EngineSettings], rocksdict.Rdict]
+) -> rocksdict.Rdict:
+    try:
+        return opener(path, settings)
+    except Exception as error:
+        reason = str(error).lower()
+        if any(sign in reason for sign in _ENVIRONMENT_ERRORS):
+            raise StorageError(f"cannot open the engine in {path}: {error}") from error
+        raise LostDurableData(f"the engine in {path} will not open: {error}") from error
+
+
+def _last_batch_number(database: rocksdict.Rdict) -> int:
+    """Returns the last batch number, or 0 if it is missing or corrupt. Raises StorageError."""
+    try:
+        return int.from_bytes(database.get(COMMIT_NUMBER) or b"", "big")
+    except Exception as error:
+        failure = read_error(error, "cannot read the number of the last batch")
+        if isinstance(failure, CorruptRow):
+            return 0
+        raise failure from error

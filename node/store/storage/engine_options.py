@@ -1,0 +1,90 @@
+"""Opens RocksDB with the options of the engine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import rocksdict
+
+from node.base.config import default_of
+
+WRITE_BUFFERS_MAX = 8
+LEVEL_ZERO_FILES_MAX = 60
+# The share of the blob files, oldest first, whose live values a compaction rewrites. RocksDB does
+# so whether or not a file contains garbage, so the share is zero until the Compactor raises it.
+BLOB_AGE_CUTOFF = 0.0
+_BYTES_PER_SYNC = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class EngineSettings:
+    """Sizes the engine's memory: the block cache plus 2 write buffers, or 8 if the disk lags."""
+
+    write_buffer_bytes: int = default_of("write_buffer_bytes")
+    block_cache_bytes: int = default_of("block_cache_bytes")
+
+
+def open_rocksdb(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
+    """Opens or creates the database. rocksdict reports every failure as a plain Exception."""
+    options = _options(settings)
+    # Without `column_families`, rocksdict takes the column family's options from the OPTIONS file
+    # of the previous run, with an 8 MiB block cache and no bloom filter.
+    return rocksdict.Rdict(str(path), options, column_families={"default": options})
+
+
+def open_tables(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
+    """Opens the database without its write-ahead log, and without changing or deleting a file."""
+    options = _options(settings)
+    options.create_if_missing(False)
+    options.set_wal_dir(str(path.parent))  # It has no logs.
+    access = rocksdict.AccessType.read_only(False)
+    return rocksdict.Rdict(str(path), options, {"default": options}, access)
+
+
+def _options(settings: EngineSettings) -> rocksdict.Options:
+    options = rocksdict.Options(raw_mode=True)
+    options.create_if_missing(True)
+    # `recovered_number` depends on this mode, and RocksDB's default may change.
+    options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
+    # A recycled WAL file keeps its size and blocks, so a sync writes no file metadata.
+    options.set_recycle_log_file_num(2)
+    options.set_wal_bytes_per_sync(_BYTES_PER_SYNC)
+    options.set_bytes_per_sync(_BYTES_PER_SYNC)
+    options.set_max_background_jobs(2)
+    options.set_avoid_unnecessary_blocking_io(True)
+    options.set_max_open_files(512)
+    options.set_skip_stats_update_on_db_open(True)
+    options.set_keep_log_file_num(3)
+    options.set_max_log_file_size(4 << 20)
+    options.set_max_manifest_file_size(32 << 20)  # grows with each flush, by default to 1 GiB
+    options.set_stats_dump_period_sec(0)
+    options.set_stats_persist_period_sec(0)
+    # A stalled write would hold the GIL, so the stall limits are set high. `RocksEngine.pressure`
+    # throttles appends before they are reached.
+    options.set_write_buffer_size(settings.write_buffer_bytes)
+    options.set_max_write_buffer_number(WRITE_BUFFERS_MAX)
+    options.set_level_zero_file_num_compaction_trigger(4)
+    options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX)
+    options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX + 20)
+    options.set_soft_pending_compaction_bytes_limit(0)
+    options.set_hard_pending_compaction_bytes_limit(0)
+    options.set_max_bytes_for_level_base(4 * settings.write_buffer_bytes)
+    options.set_target_file_size_base(settings.write_buffer_bytes)
+    options.set_compression_type(rocksdict.DBCompressionType.lz4())
+    # Producers compress their batches. Compressing blobs again would slow writes and reads.
+    options.set_enable_blob_files(True)
+    options.set_min_blob_size(4 << 10)
+    options.set_blob_file_size(64 << 20)
+    options.set_blob_compression_type(rocksdict.DBCompressionType.none())
+    options.set_enable_blob_gc(True)
+    options.set_blob_gc_age_cutoff(BLOB_AGE_CUTOFF)
+    options.set_blob_gc_force_threshold(0.5)
+    table = rocksdict.BlockBasedOptions()
+    table.set_block_cache(rocksdict.Cache(settings.block_cache_bytes))
+    table.set_cache_index_and_filter_blocks(True)
+    table.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    table.set_bloom_filter(10, False)
+    table.set_block_size(16 << 10)
+    options.set_block_based_table_factory(table)
+    return options

@@ -1,0 +1,468 @@
+"""Manages the data folder of a node: its identity, its lock, and the quarantine of damaged data.
+
+    lock               held while a process uses the folder
+    identity.json      format, node id, incarnation, cluster id
+    engine/            the engine's files
+    durable.mark       see durability.py
+    logs-before-open/  see engine.py; remains only after a failed open
+    ballast            reserved space, released so that a node with a full disk can start
+    salvaged/          a salvage in progress, see node/store/salvage
+    spill/             see spill_files.py; emptied at every open
+    workers/<k>/       the folder of worker k, laid out like this one; see node/server/workers
+    set-aside-<n>/     quarantined data, with the cause in reason.txt
+
+If durable data was lost, the rest is set aside until an operator deletes it. The node continues as
+a new incarnation, which the cluster treats as a different node, so that it cannot vote with a
+shortened log. If the cluster cannot do without the data, the node salvages it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import secrets
+import shlex
+import shutil
+import time
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from cluster.interfaces import LostDurableData, StorageError, shown
+from node.base.config import WORKERS_DIRECTORY, default_of
+from node.base.startup import (
+    DataFolderInUse,
+    DataFolderUnusable,
+    MigrationRequired,
+    NewerFormat,
+    NoDiskRoom,
+    WrongDataFolder,
+)
+from node.store.storage.durability import has_legacy_layout, sync_directory
+from node.store.storage.engine import EngineSettings, RocksEngine
+
+_log = logging.getLogger(__name__)
+
+# Format 1 names two layouts: that of b8c6abc, which needs a migration, and that of the releases up
+# to 5c4ed57, which opens as it is. Format 2 is the latter, plus the command AdvanceVersion.
+# Format 3 is format 2 with the folders of workers, which older releases would ignore.
+# Format 4 is format 3 with salvaged replicas, which older releases would let vote.
+FORMAT_VERSION = FORMAT_SALVAGED = 4
+_FORMAT_WITHOUT_WORKERS, _FORMAT_WITH_WORKERS = 2, 3
+_LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
+PRESERVED_LOGS, _BALLAST, SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
+SPILL, SALVAGED, REASON, _TEMPORARY = "spill", "salvaged", "reason.txt", ".new"
+_OWN_FILES = (
+    _LOCK,
+    _IDENTITY,
+    _IDENTITY + _TEMPORARY,
+    ENGINE,
+    MARK,
+    PRESERVED_LOGS,
+    _BALLAST,
+    _BALLAST + _TEMPORARY,
+    WORKERS_DIRECTORY,
+    "lost+found",
+)
+_ORPHANS_DIE_WITHIN_S = 5.0
+# Opening the engine needs space, because it flushes what it recovers.
+ROOM_TO_OPEN_BYTES = 16 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class FolderLimits:
+    """Below `disk_free_bytes_min`, a new folder is refused and a running node rejects appends. A
+    `ballast_bytes` of 0 disables the ballast."""
+
+    disk_free_bytes_min: int = default_of("disk_free_bytes_min")
+    ballast_bytes: int = default_of("disk_ballast_bytes")
+
+
+@dataclass(frozen=True, slots=True)
+class FolderIdentity:
+    """Holds the content of identity.json."""
+
+    node_id: int
+    incarnation: str  # chosen at random whenever the folder is initialised
+    cluster_id: str | None = None
+    # The cluster of data that was set aside. The node may rejoin it, but may not found another.
+    former_cluster_id: str | None = None
+    ready: bool = False  # The engine exists. Until then, this incarnation acknowledged nothing.
+    migrating: bool = False  # `quorumq migrate` has begun and not finished.
+    format_version: int = _FORMAT_WITHOUT_WORKERS  # of the file when it was read
+
+
+class DataFolder:
+    """Represents an open data folder. `lost_durable_data` is normally None. If the data was set
+    aside since the folder was opened, it gives the reason in one line."""
+
+    def __init__(
+        self, path: Path, lock: int, limits: FolderLimits, settings: EngineSettings | None
+    ) -> None:
+        self.path = path
+        self.lost_durable_data: str | None = None
+        self._lock = lock
+        self._limits = limits
+        self._settings = settings
+        self._identity: FolderIdentity
+        self.engine: RocksEngine
+
+    @classmethod
+    def open(
+        cls,
+        path: Path,
+        *,
+        node_id: int,
+        limits: FolderLimits | None = None,
+        settings: EngineSettings | None = None,
+        lock: int | None = None,
+    ) -> DataFolder:
+        """Opens a folder, and initialises it if it is empty or missing. Raises StartupError.
+
+        `lock` is the result of `lock_folder`, if the caller has already locked the folder.
+        """
+        limits = FolderLimits() if limits is None else limits
+        lock = lock_folder(path) if lock is None else os.dup(lock)
+        folder = cls(path, lock, limits, settings)
+        try:
+            folder._open(node_id)
+        except BaseException:
+            os.close(lock)
+            raise
+        return folder
+
+    @property
+    def node_id(self) -> int:
+        return self._identity.node_id
+
+    @property
+    def incarnation(self) -> str:
+        return self._identity.incarnation
+
+    @property
+    def cluster_id(self) -> str | None:
+        return self._identity.cluster_id
+
+    @property
+    def former_cluster_id(self) -> str | None:
+        return self._identity.former_cluster_id
+
+    def bind_cluster(self, cluster_id: str) -> None:
+        """Durably assigns the folder to a cluster. Raises WrongDataFolder if the folder, or data
+        that was set aside in it, belongs to another cluster."""
+        bound = self._identity.cluster_id or self._identity.former_cluster_id
+        if bound is not None and bound != cluster_id:
+            raise WrongDataFolder(
+                f"{self.path} belongs to cluster {shown(bound)}, not to {shown(cluster_id)}: check"
+                " the peers configured, or use another folder"
+            )
+        if self._identity.cluster_id is None:
+            self._write_identity(replace(self._identity, cluster_id=cluster_id))
+            shutil.rmtree(self.path / SALVAGED, ignore_errors=True)
+
+    def admit_workers(self) -> None:
+        """Durably prepares the folder for workers' data. From then on, a release without workers
+        refuses it. Raises OSError."""
+        if self._identity.format_version < _FORMAT_WITH_WORKERS:
+            (self.path / WORKERS_DIRECTORY).mkdir(exist_ok=True)
+            self._write_identity(replace(self._identity, format_version=_FORMAT_WITH_WORKERS))
+
+    def set_aside(self, reason: str, *, rejoins: str | None = None) -> None:
+        """Quarantines all data after a loss, such as a corrupt log or checkpoint, and continues
+        with a new incarnation and a new, empty `engine`. Raises StartupError.
+
+        `rejoins` is the id of the cluster to return to, if it is not that of the data.
+        """
+        self.engine.close()
+        self._set_aside(reason)
+        former = rejoins or self._identity.former_cluster_id
+        self._initialise(replace(self._identity, former_cluster_id=former))
+
+    def disk_free_bytes(self) -> int:
+        status = os.statvfs(self.path)
+        return status.f_bavail * status.f_frsize
+
+    def disk_total_bytes(self) -> int:
+        status = os.statvfs(self.path)
+        return status.f_blocks * status.f_frsize
+
+    def flush_mean_ms(self) -> tuple[int, float]:
+        return self.engine.flushes.count, self.engine.flushes.mean_ms
+
+    def flush_running_s(self) -> float:
+        return self.engine.flush_running_s()
+
+    def release_ballast(self) -> int:
+        """Deletes the ballast file, and returns the number of bytes freed."""
+        ballast = self.path / _BALLAST
+        try:
+            size = ballast.stat().st_size
+            ballast.unlink()
+        except FileNotFoundError:
+            return 0
+        _log.warning("released the ballast of %s: %d bytes", self.path, size)
+        return size
+
+    def restore_ballast(self) -> bool:
+        """Recreates the ballast file if there is enough space, and returns whether it exists."""
+        ballast, size = self.path / _BALLAST, self._limits.ballast_bytes
+        if ballast.exists():
+            return True
+        if not size or self.disk_free_bytes() < self._limits.disk_free_bytes_min + size:
+            return False
+        temporary = ballast.with_name(_BALLAST + _TEMPORARY)
+        file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        try:
+            os.posix_fallocate(file, 0, size)
+        except OSError as error:
+            _log.warning("no ballast in %s: %s", self.path, error)
+            temporary.unlink()
+            return False
+        finally:
+            os.close(file)
+        temporary.rename(ballast)
+        return True
+
+    def close(self) -> None:
+        self.engine.close()
+        os.close(self._lock)
+
+    def _open(self, node_id: int) -> None:
+        try:
+            identity = self._read_identity(node_id)
+            shutil.rmtree(self.path / SPILL, ignore_errors=True)
+            self._ensure_free_space(is_new=identity is None)
+            if identity is None or not identity.ready:
+                self._start_empty(node_id, identity)
+            else:
+                self._identity = identity
+                self._open_engine()
+            self.restore_ballast()
+        except OSError as error:
+            raise DataFolderUnusable(f"cannot use {self.path}: {error}") from error
+
+    def _start_empty(self, node_id: int, identity: FolderIdentity | None) -> None:
+        """Initialises a new folder, or one whose initialisation was interrupted and which therefore
+        acknowledged nothing. Engine files without an identity may hold data, and are set aside."""
+        fresh = FolderIdentity(node_id, "") if identity is None else identity
+        if identity is None and (self.path / MARK).exists():
+            self._identity = fresh
+            self._set_aside(f"{self.path / _IDENTITY} is missing")
+        elif identity is not None:
+            shutil.rmtree(self.path / ENGINE, ignore_errors=True)
+            (self.path / MARK).unlink(missing_ok=True)
+        self._initialise(fresh)
+
+    def _initialise(self, identity: FolderIdentity) -> None:
+        """Writes `identity` with a new incarnation, and creates an empty engine."""
+        identity = replace(identity, incarnation=secrets.token_hex(16), ready=False)
+        self._write_identity(identity)
+        try:
+            self.engine = RocksEngine.create(
+                self.path / ENGINE, mark_path=self.path / MARK, settings=self._settings
+            )
+        except StorageError as error:
+            raise DataFolderUnusable(str(error)) from error
+        self._write_identity(replace(identity, ready=True))
+
+    def _open_engine(self) -> None:
+        try:
+            self.engine = RocksEngine.open(
+                self.path / ENGINE, mark_path=self.path / MARK, settings=self._settings
+            )
+        except LostDurableData as error:
+            self._set_aside(str(error))
+            self._initialise(self._identity)
+        except StorageError as error:
+            raise DataFolderUnusable(str(error)) from error
+
+    def _set_aside(self, reason: str) -> None:
+        aside = move_aside(self.path, reason)
+        former = self._identity.cluster_id or self._identity.former_cluster_id
+        self._identity = FolderIdentity(self._identity.node_id, "", former_cluster_id=former)
+        self.lost_durable_data = reason
+        _log.critical(
+            "durable data of node %d is gone: %s. It was set aside in %s; the node rejoins"
+            " empty, or salvages it if the cluster has no other copy",
+            self._identity.node_id,
+            reason,
+            aside,
+        )
+
+    def _ensure_free_space(self, *, is_new: bool) -> None:
+        free, least = self.disk_free_bytes(), self._limits.disk_free_bytes_min
+        if is_new:
+            if free < least:
+                raise NoDiskRoom(
+                    f"{self.path} has {free} bytes of disk room, and a new node needs"
+                    f" disk_free_bytes_min = {least}"
+                )
+            return
+        if free < least:
+            free += self.release_ballast()
+        if free < ROOM_TO_OPEN_BYTES:
+            raise NoDiskRoom(
+                f"{self.path} has {free} bytes of disk room, and to open it takes"
+                f" {ROOM_TO_OPEN_BYTES}: free some"
+            )
+
+    def _read_identity(self, node_id: int) -> FolderIdentity | None:
+        identity = read_identity(self.path)
+        if identity is not None and identity.node_id != node_id:
+            raise WrongDataFolder(
+                f"{self.path} belongs to node {identity.node_id}, not to {node_id}: check node_id"
+                " and the folder configured"
+            )
+        return identity
+
+    def _write_identity(self, identity: FolderIdentity) -> None:
+        write_identity(self.path, identity)
+        self._identity = identity
+
+
+def lock_folder(path: Path) -> int:
+    """Creates, checks and locks a folder. Returns the lock's descriptor. Raises StartupError."""
+    try:
+        _create_directory(path)
+        _refuse_foreign(path)
+        _refuse_unmigrated(path)
+        return take_lock(path)
+    except OSError as error:
+        raise DataFolderUnusable(f"cannot write in {path}: {error}") from error
+
+
+def move_aside(folder: Path, reason: str) -> Path:
+    """Moves a node's data into a new directory within its folder, and returns that. The identity
+    moves last, so that after an interruption the rest still counts as lost. Raises OSError."""
+    numbers = (aside.name.removeprefix(SET_ASIDE) for aside in folder.glob(f"{SET_ASIDE}*"))
+    aside = folder / f"{SET_ASIDE}{max(map(int, filter(str.isdecimal, numbers)), default=0) + 1}"
+    aside.mkdir()
+    (aside / REASON).write_text(reason + "\n")
+    for name in (ENGINE, MARK, PRESERVED_LOGS, _IDENTITY):
+        if (folder / name).exists():
+            (folder / name).rename(aside / name)
+    sync_directory(aside)
+    sync_directory(folder)
+    return aside
+
+
+def read_identity(folder: Path) -> FolderIdentity | None:
+    """Returns None if the folder has no identity file. Raises StartupError and OSError."""
+    path = folder / _IDENTITY
+    try:
+        text = path.read_bytes()
+    except FileNotFoundError:
+        return None
+    try:
+        content = json.loads(text)
+        version = int(content.pop("format_version"))
+        if version > FORMAT_VERSION:
+            raise NewerFormat(
+                f"{folder} has format {version}, and this version of quorumq knows"
+                f" {FORMAT_VERSION}: use the newer one"
+            )
+        return replace(_parse_identity(content), format_version=version)
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise DataFolderUnusable(
+            f"{path} is damaged ({error}): restore it, run `quorumq salvage` on the folder, or move"
+            " the folder away to let the node rejoin empty"
+        ) from error
+
+
+def write_identity(folder: Path, identity: FolderIdentity) -> None:
+    """Replaces the identity file atomically and durably, with the format that it needs."""
+    path = folder / _IDENTITY
+    temporary = path.with_name(_IDENTITY + _TEMPORARY)
+    has_workers = (folder / WORKERS_DIRECTORY).exists()
+    version = _FORMAT_WITH_WORKERS if has_workers else _FORMAT_WITHOUT_WORKERS
+    if identity.format_version == FORMAT_SALVAGED:
+        version = FORMAT_SALVAGED
+    content = asdict(replace(identity, format_version=version))
+    with temporary.open("w") as file:
+        file.write(json.dumps(content, indent=2) + "\n")
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.rename(path)
+    sync_directory(folder)
+
+
+def needs_migration(folder: Path) -> bool:
+    """Returns whether b8c6abc wrote the folder, or its migration is unfinished. Writes nothing.
+
+    Opening the engine would modify it, so the two layouts of format 1 are distinguished by the
+    durable mark, whose layout changed before the first release.
+    """
+    identity, mark = read_identity(folder), folder / MARK
+    if identity is None or not identity.ready:
+        return False
+    is_legacy = identity.format_version == 1 and mark.is_file() and has_legacy_layout(mark)
+    return is_legacy or identity.migrating
+
+
+def _refuse_unmigrated(path: Path) -> None:
+    if needs_migration(path):
+        raise MigrationRequired(
+            f"{path} was written before the first release (commit b8c6abc), or its migration was"
+            " interrupted. Nothing was changed. Stop all nodes and migrate each of them:"
+            f" quorumq migrate --data-dir {shlex.quote(str(path))}"
+        )
+
+
+def _parse_identity(content: dict[str, Any]) -> FolderIdentity:
+    """Raises TypeError for unknown or missing fields, and ValueError for invalid values."""
+    identity = FolderIdentity(**content)
+    if type(identity.node_id) is not int or not identity.incarnation:
+        raise ValueError("node_id or incarnation is not one")
+    return identity
+
+
+def _create_directory(path: Path) -> None:
+    """Creates the folder and syncs its parents before anything is stored in it. Otherwise a power
+    failure could lose the whole folder, even though every file in it was synced."""
+    if (path / _IDENTITY).exists():
+        return
+    made = [folder for folder in (path, *path.parents) if not folder.exists()]
+    path.mkdir(parents=True, exist_ok=True)
+    for folder in made or [path]:  # An interrupted start may have created it without a sync.
+        with contextlib.suppress(PermissionError):  # The parent may be unreadable.
+            sync_directory(folder.parent)
+
+
+def _refuse_foreign(path: Path) -> None:
+    names = sorted(entry.name for entry in path.iterdir())
+    if _IDENTITY in names:
+        return
+    own_files = (*_OWN_FILES, SPILL, SALVAGED) if _LOCK in names else _OWN_FILES
+    foreign = [n for n in names if n not in own_files and not n.startswith(SET_ASIDE)]
+    if foreign:
+        raise DataFolderUnusable(
+            f"{path} is not a data folder of quorumq: it holds {foreign[0]}; name an empty folder"
+        )
+
+
+def take_lock(path: Path) -> int:
+    """Locks the folder, and returns a descriptor that holds the lock until it is closed."""
+    lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    gives_up_at = time.monotonic() + _ORPHANS_DIE_WITHIN_S
+    while not _try_lock(lock):
+        holder = os.pread(lock, 20, 0).decode("ascii", "replace").strip()
+        # The workers of a killed supervisor hold its lock until they have died too.
+        is_orphaned = (path / WORKERS_DIRECTORY).exists() and not Path("/proc", holder).exists()
+        if not is_orphaned or time.monotonic() > gives_up_at:
+            os.close(lock)
+            raise DataFolderInUse(f"{path} is in use by process {holder or 'unknown'}")
+        time.sleep(0.02)
+    os.ftruncate(lock, 0)
+    os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+    return lock
+
+
+def _try_lock(lock: int) -> bool:
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -1,0 +1,194 @@
+"""Returns the space of deleted data to the file system.
+
+RocksDB deletes a blob file once it has no live values. A partly live file is freed only when its
+values are rewritten, either by automatic compactions, which also rewrite many files without
+garbage, or by a manual compaction of a whole group. An idle node triggers no compactions, so
+trimming 99% of a partition or deleting a topic might free nothing. `Reclaimer` therefore compares
+the size of the files with the size of the logs. While the excess is too large, it enables garbage
+collection in automatic compactions, and compacts the groups that deleted most.
+
+Rewriting needs space before it frees any, and exhausting the disk would stop the node. A compaction
+may therefore use only part of the free space. Files without live values go first, and their space
+lets the next compaction do more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from cluster.interfaces import StorageError
+from node.base.config import default_of
+from node.store.storage import keys
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S = 10.0
+_GARBAGE_BYTES_MIN = 1 << 20  # A compaction that frees less is not worth its cost.
+_RESERVED_BYTES = 8 << 20  # for writes during a compaction, whose failure would stop the node
+DELETED_GROUPS_MAX = 20_000  # remembered for compaction
+_ALL_GROUPS = 0  # stands for all groups; no group has this id
+
+
+class Files(Protocol):
+    """Lists what `Reclaimer` needs from the engine."""
+
+    def stored_bytes(self) -> int: ...
+    def garbage_bytes(self) -> int: ...
+    def disk_free_bytes(self) -> int: ...
+    def compaction_bytes(self) -> int: ...
+    async def compact_range(
+        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
+    ) -> None: ...
+    async def collect_garbage(self, is_due: bool) -> None: ...
+
+
+class ReclaimableLog(Protocol):
+    """Describes a group's log. The log increases `deleted_bytes`, and `Reclaimer` resets it."""
+
+    group_id: int
+    deleted_bytes: int
+
+    @property
+    def log_bytes(self) -> int: ...
+
+
+@dataclass(frozen=True, slots=True)
+class ReclaimOptions:
+    """Sets when garbage is collected.
+
+    Files may exceed 5/4 of the size of the logs by `garbage_bytes_max`. Below twice
+    `disk_free_bytes_min`, the free space at which the node rejects records, only 1 MiB is
+    tolerated.
+    """
+
+    garbage_bytes_max: int = 128 << 20
+    disk_free_bytes_min: int = default_of("disk_free_bytes_min")
+
+
+class Reclaimer:
+    """Compacts one group at a time, starting with the one that deleted most.
+
+    A compaction rewrites the group's live data. A group therefore qualifies once it has deleted as
+    much as it holds, or a quarter of that if space is low.
+    """
+
+    def __init__(
+        self, files: Files, *, logs: Callable[[], Iterable[ReclaimableLog]], options: ReclaimOptions
+    ) -> None:
+        self._files = files
+        self._logs = logs
+        self._options = options
+        self._deleted: dict[int, int] = {}  # the bytes of each group removed from this node
+        # For each incomplete compaction: the group's garbage, and the free space that was too
+        # little.
+        self._unfinished: dict[int, tuple[int, int]] = {}
+        self._compacted_all = False
+
+    def deleted(self, group_id: int, log_bytes: int) -> None:
+        """Records that all data of a group was deleted."""
+        if log_bytes < _GARBAGE_BYTES_MIN:
+            return  # it would never be compacted on its own, so its entry would stay forever
+        self._deleted[group_id] = self._deleted.get(group_id, 0) + log_bytes
+        if len(self._deleted) > DELETED_GROUPS_MAX:
+            # Entries pile up only while automatic compactions keep the garbage low.
+            del self._deleted[next(iter(self._deleted))]
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(_INTERVAL_S)
+            while await self.look():
+                pass
+
+    async def look(self) -> bool:
+        """Runs the most urgent compaction, and returns whether there was one."""
+        logs = {log.group_id: log for log in self._logs()}
+        live_bytes = sum(log.log_bytes for log in logs.values())
+        free = self._files.disk_free_bytes()
+        short = free < 2 * self._options.disk_free_bytes_min
+        is_due = self._is_garbage_due(live_bytes, short=short)
+        # Garbage collection may rewrite a quarter of all live data.
+        await self._set_garbage_collection(is_due and live_bytes // 4 <= self._rewrite_budget(free))
+        if not is_due:
+            return False
+        deleted = self._deleted_bytes(logs.values(), free, short=short)
+        group_id = max(deleted, key=deleted.__getitem__, default=_ALL_GROUPS)
+        if deleted.get(group_id, 0) < _GARBAGE_BYTES_MIN:
+            if self._compacted_all or self._unfinished:
+                return False
+            # Deletions from before this process started were not counted, so compact everything.
+            self._compacted_all = True
+            group_id = _ALL_GROUPS
+        self._deleted.pop(group_id, None)
+        self._unfinished.pop(group_id, None)
+        if group_id in logs:
+            logs[group_id].deleted_bytes = 0
+        live_by_group = {
+            _ALL_GROUPS: live_bytes,
+            **{log.group_id: log.log_bytes for log in logs.values()},
+        }
+        if not await self._compact(group_id, live_by_group, free):
+            self._unfinished[group_id] = max(deleted.get(group_id, 0), _GARBAGE_BYTES_MIN), free
+        return True
+
+    def _deleted_bytes(
+        self, logs: Iterable[ReclaimableLog], free: int, *, short: bool
+    ) -> dict[int, int]:
+        """Returns the deleted bytes of each group that qualifies for a compaction."""
+        deleted = dict(self._deleted)
+        for log in logs:
+            if log.deleted_bytes * (4 if short else 1) >= log.log_bytes:
+                deleted[log.group_id] = deleted.get(log.group_id, 0) + log.deleted_bytes
+        for group_id, (size, free_before) in self._unfinished.items():
+            if free >= free_before + _GARBAGE_BYTES_MIN:  # A retry needs more space.
+                deleted[group_id] = deleted.get(group_id, 0) + size
+        return deleted
+
+    def _is_garbage_due(self, live_bytes: int, *, short: bool) -> bool:
+        """Estimates garbage from the log sizes, or from RocksDB's count if data compresses well."""
+        stored, known = self._files.stored_bytes(), self._files.garbage_bytes()
+        garbage = max(stored - live_bytes, known)
+        if short:
+            return garbage > _GARBAGE_BYTES_MIN
+        live_bytes = min(live_bytes, stored - known)
+        return garbage > live_bytes // 4 + self._options.garbage_bytes_max
+
+    async def _set_garbage_collection(self, is_due: bool) -> None:
+        try:
+            await self._files.collect_garbage(is_due)
+        except StorageError as error:
+            logger.warning("everyday compactions go on as they did: %s", error)
+
+    def _rewrite_budget(self, free: int) -> int:
+        """Returns the bytes that may be rewritten without making the node reject records."""
+        least = self._options.disk_free_bytes_min
+        return free - least if free > least else free // 2
+
+    async def _compact(self, group_id: int, live_by_group: Mapping[int, int], free: int) -> bool:
+        """Compacts a group, and returns whether all its reclaimable space was freed."""
+        tables = min(self._files.compaction_bytes(), live_by_group[_ALL_GROUPS])
+        if tables > free - _RESERVED_BYTES:
+            logger.warning(
+                "room of deleted records can not be given back to the disk yet: that takes up to %d"
+                " bytes for a while, and only %d are free. Free some room, or enlarge the disk",
+                tables + _RESERVED_BYTES,
+                free,
+            )
+            return False
+        before, budget = self._files.stored_bytes(), self._rewrite_budget(free)
+        bounds = (
+            (b"", keys.COMMIT_NUMBER) if group_id == _ALL_GROUPS else keys.group_bounds(group_id)
+        )
+        fits = live_by_group.get(group_id, 0) <= budget
+        try:
+            await self._files.compact_range(*bounds, rewritten_bytes_max=None if fits else budget)
+        except StorageError as error:
+            logger.warning("disk room could not be given back, and is tried again: %s", error)
+            return False
+        logger.info(
+            "compaction: the files had %d bytes and have %d now", before, self._files.stored_bytes()
+        )
+        return fits

@@ -1,0 +1,227 @@
+"""Maps the offsets and append times of a partition's records to the log entries that hold them.
+
+Applying an entry writes one row per batch. The records themselves are stored only in the Raft log,
+from which the index can be rebuilt.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from cluster.interfaces import CorruptRow, EngineReader, WriteBatch
+from node.store.storage import keys
+from node.store.storage.deleting import POINT_DELETES_MAX
+
+# Version, entry index, record count, append time, lowest and highest creation time.
+_ROW = struct.Struct("<BQIqqq")
+_VERSION = 1
+OFFSET_MAX = 2**64 - 1  # the largest that fits in a key; no record reaches it
+_pack = _ROW.pack
+_unpack = _ROW.unpack_from
+_CACHED_BYTES_MAX = 4 << 10  # Larger columns are not cached, as there are thousands of partitions.
+
+
+class RecordRow(NamedTuple):
+    """Locates the records base_offset <= offset < next_offset in entry `entry_index`.
+
+    `columns` is opaque here. It holds the record attributes that the leader extracted at ingest, so
+    that later steps need not parse the batch.
+    """
+
+    base_offset: int
+    entry_index: int
+    record_count: int
+    append_time_ms: int
+    created_min_ms: int
+    created_max_ms: int
+    columns: bytes
+
+    @property
+    def next_offset(self) -> int:
+        return self.base_offset + self.record_count
+
+
+class RecordIndex:
+    """Reads and writes the rows of one partition.
+
+    Rows are ordered by `base_offset`, along which `append_time_ms` never decreases. They do not
+    overlap, but may have gaps. A change is visible once its batch is written, and the last row put
+    is visible at once. Reads raise CorruptRow if a row is damaged or has an unknown version.
+    """
+
+    def __init__(self, reader: EngineReader, group_id: int) -> None:
+        self._reader = reader
+        self._prefix = keys.group_key(group_id, keys.RECORD)
+        self._end = keys.prefix_end(self._prefix)
+        # A lookup costs two seeks, so two rows are cached: the last one put, for readers that wait
+        # at the end, and the last one read, because queues deliver a batch in several parts.
+        self._last_put: RecordRow | None = None
+        self._last_read: RecordRow | None = None
+        # Where the next trim begins: no row that was put through this object lies below it. Rows
+        # from before a restart or from another replica may, until the engine has been checked.
+        self._floor = OFFSET_MAX
+        self._is_floor_checked = False
+        self._corrected_ms: Callable[[int, int], int] | None = None
+
+    def correct_times(self, corrected_ms: Callable[[int, int], int] | None) -> None:
+        """Makes reads return `corrected_ms(base offset, stored time)` as a row's append time."""
+        self._corrected_ms = corrected_ms
+        self._last_put = self._last_read = None
+
+    def put(self, batch: WriteBatch, row: RecordRow) -> None:
+        if row[0] < self._floor:
+            self._floor = row[0]
+        self._last_put = row if len(row.columns) <= _CACHED_BYTES_MAX else None
+        batch.put(
+            self._prefix + row[0].to_bytes(8, "big"),
+            _pack(_VERSION, row[1], row[2], row[3], row[4], row[5]) + row[6],
+        )
+
+    def find(self, offset: int, reader: EngineReader | None = None) -> RecordRow | None:
+        """Returns the row that holds `offset`, or else the next row."""
+        for row in self.rows(offset, reader):
+            return row
+        return None
+
+    def rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
+        """Lazily yields the rows from `find(offset)` on, as they are when iteration starts."""
+        for cached in (self._last_put, self._last_read) if reader is None else ():
+            if cached is not None and cached.base_offset <= offset < cached.next_offset:
+                yield cached
+                offset = cached.next_offset
+        scanned = self._reader if reader is None else reader
+        for found in scanned.scan(self._start_key(scanned, offset), self._end):
+            row = self._row(found)
+            if reader is None and len(row.columns) <= _CACHED_BYTES_MAX:
+                self._last_read = row
+            yield row
+
+    def _start_key(self, reader: EngineReader, offset: int) -> bytes:
+        """Returns the key of the row that holds `offset`, or of `offset` itself if none does."""
+        key = self._key(offset)
+        if offset == self._floor and reader.get(key) is not None:
+            return key  # a reverse seek would step over every trimmed row in the memtable
+        for found in reader.scan(self._prefix, self._key(offset + 1), reverse=True):
+            return found[0] if self._row(found).next_offset > offset else key
+        return key
+
+    def last(self) -> RecordRow | None:
+        for found in self._reader.scan(self._prefix, self._end, reverse=True):
+            return self._row(found)
+        return None
+
+    def find_by_time(self, append_time_ms: int) -> RecordRow | None:
+        """Returns the first row appended at or after the time, by a binary search over offsets."""
+        last = self.last()
+        if last is None or last.append_time_ms < append_time_ms:
+            return None
+        found = last
+        low, high = 0, last.base_offset
+        while low < high:
+            middle = (low + high) // 2
+            row = self._at_or_after(middle)
+            assert row is not None, f"no row at or after {middle} of {high}"
+            if row.append_time_ms >= append_time_ms:
+                found, high = row, middle
+            else:
+                low = row.base_offset + 1
+        return found
+
+    def delete_below(self, batch: WriteBatch, offset: int) -> None:
+        """Deletes the rows with base_offset < offset.
+
+        The range begins at the previous trim point, because nested range tombstones cost RocksDB
+        time and memory that are quadratic in their number.
+        """
+        if not self._is_floor_checked:
+            self._floor = min(self._floor, offset, self._lowest_stored())
+            self._is_floor_checked = True
+        if self._floor < offset:
+            self.delete(batch, self._floor, offset)
+            self._floor = offset
+
+    def note_copied_rows(self) -> None:
+        """Records that rows of another replica were stored, possibly below the last trim point."""
+        self._is_floor_checked = False
+
+    def delete(self, batch: WriteBatch, first: int, end: int) -> None:
+        """Deletes the rows with first <= base_offset < end."""
+        self._invalidate(first, end)
+        batch.delete_range(self._key(first), self._key(end))
+
+    def delete_rows(self, batch: WriteBatch, rows: Sequence[RecordRow]) -> None:
+        """Deletes neighbouring rows. A range is used only for many, since it slows down reads."""
+        if len(rows) > POINT_DELETES_MAX:
+            self.delete(batch, rows[0].base_offset, rows[-1].next_offset)
+            return
+        self._invalidate(rows[0].base_offset, rows[-1].next_offset)
+        for row in rows:
+            batch.delete(self._key(row.base_offset))
+
+    def encode(self, row: RecordRow) -> tuple[bytes, bytes]:
+        """Returns the key and the value under which the row is stored."""
+        return self._key(row.base_offset), _pack(_VERSION, *row[1:6]) + row.columns
+
+    def stored(self, row: RecordRow, reader: EngineReader) -> tuple[bytes, bytes]:
+        """Like `encode`, for a row that `reader` has returned and that may have been corrected."""
+        key, value = self.encode(row)
+        return key, (self._corrected_ms and reader.get(key)) or value
+
+    def stored_time_ms(self, row: RecordRow, reader: EngineReader | None = None) -> int:
+        """Returns a row's append time without corrections."""
+        if self._corrected_ms is None:
+            return row.append_time_ms
+        return decode_row(*self.stored(row, reader or self._reader)).append_time_ms
+
+    def _lowest_stored(self) -> int:
+        """Returns a lower bound of the base offsets in the engine."""
+        try:
+            for key, _ in self._reader.scan(self._prefix, self._end):
+                return int.from_bytes(key[-8:], "big")
+        except CorruptRow:
+            return 0
+        return OFFSET_MAX
+
+    def _invalidate(self, first: int, end: int) -> None:
+        if self._last_put is not None and first <= self._last_put.base_offset < end:
+            self._last_put = None
+        if self._last_read is not None and first <= self._last_read.base_offset < end:
+            self._last_read = None
+
+    def _key(self, offset: int) -> bytes:
+        return self._prefix + offset.to_bytes(8, "big")
+
+    def _at_or_after(self, offset: int) -> RecordRow | None:
+        for found in self._reader.scan(self._key(offset), self._end):
+            return self._row(found)
+        return None
+
+    def _row(self, found: tuple[bytes, bytes]) -> RecordRow:
+        row = decode_row(*found)
+        if self._corrected_ms is None:
+            return row
+        return _appended_at(row, self._corrected_ms(row.base_offset, row.append_time_ms))
+
+
+def _appended_at(row: RecordRow, time_ms: int) -> RecordRow:
+    """Records without a creation time of their own move with the append time."""
+    stored_ms, bounds = row.append_time_ms, (row.created_min_ms, row.created_max_ms)
+    if time_ms == stored_ms:
+        return row
+    low_ms, high_ms = sorted(time_ms if at_ms == stored_ms else at_ms for at_ms in bounds)
+    return row._replace(append_time_ms=time_ms, created_min_ms=low_ms, created_max_ms=high_ms)
+
+
+def decode_row(key: bytes, value: bytes) -> RecordRow:
+    """Decodes a stored row. Raises CorruptRow."""
+    offset = int.from_bytes(key[-8:], "big")
+    try:
+        version, index, count, appended, created_min, created_max = _unpack(value)
+    except struct.error as error:
+        raise CorruptRow(f"record row {offset}: {error}") from error
+    if version != _VERSION:
+        raise CorruptRow(f"record row {offset}: version {version} is not known here")
+    columns = value[_ROW.size :]
+    return RecordRow(offset, index, count, appended, created_min, created_max, columns)

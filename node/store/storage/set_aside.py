@@ -1,0 +1,98 @@
+"""Finds, describes and deletes the directories into which a node has moved damaged data."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from node.base.startup import StartupError
+from node.store.storage.durability import sync_directory
+from node.store.storage.folder import ENGINE, REASON, SET_ASIDE, FolderIdentity, read_identity
+
+_FINDINGS = "salvage.txt"
+
+
+@dataclass(frozen=True, slots=True)
+class SetAside:
+    """Describes one directory. `findings` is None unless the node uses data salvaged from it."""
+
+    path: Path
+    size_bytes: int
+    reason: str
+    findings: list[str] | None
+
+
+class SetAsideData:
+    """Lists the directories that exist when a node starts. It creates none while it runs."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._found = [_describe(aside) for aside in _directories(folder)] if folder else []
+
+    def __iter__(self) -> Iterator[SetAside]:
+        return (one for one in self._found if one.path.exists())
+
+    async def delete(self, aside: Path) -> None:
+        """Raises OSError. After an interruption, the rest of the directory is still listed."""
+        await asyncio.to_thread(shutil.rmtree, aside)
+
+
+def find_set_aside(folder: Path, cluster_id: str) -> Path | None:
+    """Returns the directory in which data of this cluster was set aside, if there is one."""
+    for aside in _directories(folder):
+        if (identity := _identity(aside)) and identity.cluster_id == cluster_id:
+            return aside
+    return None
+
+
+def unreplaced(folder: Path) -> Path | None:
+    """Returns where the node's latest data is, if it was set aside and the node has not rejoined
+    its cluster since. Older directories are outdated."""
+    identity = _identity(folder)
+    if identity is None or identity.cluster_id is not None:
+        return None
+    for aside in reversed(_directories(folder)):
+        former = _identity(aside)
+        if former is None or former.cluster_id is not None:
+            is_mine = former is None or former.cluster_id == identity.former_cluster_id
+            return aside if is_mine and (aside / ENGINE).is_dir() else None
+    return None
+
+
+def reason_of(aside: Path) -> str:
+    with contextlib.suppress(OSError):
+        return (aside / REASON).read_text(errors="replace").strip()
+    return "the reason is unknown"
+
+
+def write_findings(aside: Path, findings: Sequence[str]) -> None:
+    """Records durably what a salvage of the directory has found. Raises OSError."""
+    with (aside / _FINDINGS).open("w") as file:
+        file.writelines(f"{finding}\n" for finding in findings)
+        file.flush()
+        os.fsync(file.fileno())
+    sync_directory(aside)
+
+
+def _directories(folder: Path) -> list[Path]:
+    """Returns the directories from the oldest to the newest."""
+    return sorted(folder.glob(f"{SET_ASIDE}*"), key=lambda aside: (len(aside.name), aside.name))
+
+
+def _identity(folder: Path) -> FolderIdentity | None:
+    with contextlib.suppress(StartupError, OSError):
+        return read_identity(folder)
+    return None
+
+
+def _describe(aside: Path) -> SetAside:
+    sizes, findings = dict[int, int](), None
+    with contextlib.suppress(OSError):
+        for file in aside.rglob("*"):
+            sizes[file.stat().st_ino] = file.stat().st_size  # Write-ahead logs have two links.
+        findings = (aside / _FINDINGS).read_text(errors="replace").splitlines()
+    return SetAside(aside.absolute(), sum(sizes.values()), reason_of(aside), findings)

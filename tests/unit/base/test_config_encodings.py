@@ -1,0 +1,41 @@
+"""Configuration files work as editors save them and as people type them."""
+
+from pathlib import Path
+
+import pytest
+
+from node.base import config
+
+TEXT = 'node_id = 1\ndata_dir = "data"\nzone = "Zürich"\n'
+
+
+def load(folder: Path, content: bytes) -> config.NodeConfig:
+    path = folder / "node.toml"
+    path.write_bytes(content)
+    return config.load(environment={}, file=path)
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_byte_order_marks_and_line_endings(tmp_path: Path, encoding: str, newline: str) -> None:
+    loaded = load(tmp_path, ("\ufeff" + TEXT.replace("\n", newline)).encode(encoding))
+    assert (loaded.node_id, loaded.zone) == (1, "Zürich")
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 3), ("utf-16-le", 1)])
+def test_other_encodings_are_rejected_with_a_remedy(
+    tmp_path: Path, encoding: str, line: int
+) -> None:
+    with pytest.raises(config.ConfigError, match=f"line {line} .* save the file as UTF-8"):
+        load(tmp_path, TEXT.encode(encoding))
+
+
+@pytest.mark.parametrize(("typed", "level"), [("INFO", "info"), ("Warn", "warning")])
+def test_keywords_ignore_case(tmp_path: Path, typed: str, level: str) -> None:
+    loaded = load(tmp_path, f'{TEXT}log_level = "{typed}"\nlog_format = "JSON"'.encode())
+    assert (loaded.log_level, loaded.log_format) == (level, "json")
+
+
+@pytest.mark.parametrize("name", [s.name for s in config.SETTINGS if "_ms" in s.name])
+def test_every_duration_accepts_a_unit(tmp_path: Path, name: str) -> None:
+    assert getattr(load(tmp_path, f'{TEXT}{name} = "1.5s"'.encode()), name) == 1_500

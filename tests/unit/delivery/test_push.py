@@ -1,0 +1,61 @@
+"""Checks the parts of pushed consumers that need no cluster."""
+
+from node.delivery.push.holdings import PartitionHoldings
+from node.delivery.push.source import Disposition
+from node.delivery.queue.scheduling.lease_ahead import AHEAD_RECORDS_MAX, LeaseAhead
+from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList
+
+
+def ahead_after(acks_per_tick, records_max=10_000):
+    ahead, levels = LeaseAhead(), []
+    for acks in acks_per_tick:
+        ahead.acks += acks
+        ahead.tick(records_max)
+        levels.append(ahead.records)
+    return levels
+
+
+def test_only_a_sustained_rate_leases_ahead():
+    assert ahead_after([500, 0, 500, 0]) == [0, 0, 0, 0]
+    assert ahead_after([3, 3, 3]) == [0, 0, 0]
+    assert ahead_after([10, 10, 100, 100, 5, 0]) == [0, 8, 16, 64, 4, 0]
+    assert ahead_after([9_000, 9_000]) == [0, AHEAD_RECORDS_MAX]
+    assert ahead_after([9_000, 9_000], records_max=20) == [0, 16]
+
+
+def test_settlements_merge_into_ranges_by_lease_and_action():
+    holdings, ack = PartitionHoldings(2), Disposition.ACKNOWLEDGE
+    holdings.unsent += [(7, ack, 12), (8, ack, 20), (7, ack, 10), (7, None, 13), (7, ack, 11)]
+    holdings.unsent += [(7, ack, 14), (7, Disposition.REJECT, 15)]
+    assert [
+        (one.lease_id, one.WhichOneof("action"), [(run.first, run.last) for run in one.ranges])
+        for one in holdings.next_settle().settlements
+    ] == [
+        (7, "ack", [(10, 12), (14, 14)]),
+        (8, "ack", [(20, 20)]),
+        (7, "release", [(13, 13)]),
+        (7, "dead_letter", [(15, 15)]),
+    ]
+
+
+def test_a_request_takes_no_more_settlements_than_a_leader_accepts():
+    holdings = PartitionHoldings(0)
+    holdings.unsent += [(number, None, number) for number in range(SETTLEMENTS_MAX + 1)]
+    assert len(holdings.next_settle().settlements) == SETTLEMENTS_MAX
+    holdings.confirm()
+    assert (holdings.confirmed, len(holdings.unsent)) == (SETTLEMENTS_MAX, 1)
+
+
+def test_only_the_leased_records_of_a_batch_with_gaps_are_delivered():
+    records = RecordList(records=[Record(value=b"%d" % delta) for delta in (0, 2, 3, 7)])
+    batch = RecordBatch(record_count=4, records=records, offset_deltas=[0, 2, 3, 7])
+    ranges = [{"first": 102, "last": 103, "delivery_count": 2}, {"first": 107, "last": 107}]
+    delivery = wire.Delivery(base_offset=100, batch=batch.SerializeToString(), ranges=ranges)
+    messages, _ = PartitionHoldings(0).messages(delivery)
+    assert [(one.record.value, one.delivery_count, one.receipt[1]) for one in messages] == [
+        (b"2", 2, 102),
+        (b"3", 2, 103),
+        (b"7", 0, 107),
+    ]

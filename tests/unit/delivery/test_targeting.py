@@ -1,0 +1,349 @@
+"""Compares the leases for selectors and message groups with a model, one turn at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.leader.isolation import SuspectIsolation
+from node.delivery.queue.scheduling import budget
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.delivery.queue.targeting import available, groups, scan, targeting
+from node.partition.offset_bits import offsets_of
+from node.partition.queues.turn import SessionOpening
+from node.v1 import consume_pb2 as pb
+from quorumq.v1.records_pb2 import Header, Record
+from tests.tiers import tiered
+from tests.unit.delivery.scheduler_harness import ScheduledQueue
+
+RED, BLUE = "color = 'red'", "color = 'blue'"
+
+
+def colored(color: str, *, closes: bool = False, **fields) -> Record:
+    headers = [Header(name="color", value=color.encode())]
+    headers += [Header(name="JMSXGroupSeq", value=b"-1")] * closes
+    return Record(headers=headers, **fields)
+
+
+class TargetedQueue(ScheduledQueue):
+    """Keeps its consumers attached. `selectors` has the open sessions by name."""
+
+    def __init__(self, folder, **settings) -> None:
+        self.selectors: dict[str, str] = {}
+        super().__init__(folder, **settings)
+
+    def change_leader(self) -> None:
+        self.reader = BatchReader(self.node.store, budget.WorkBudget(), BatchCache())
+        self.table = table = ConsumerTable(self.queue)
+        isolation = SuspectIsolation(self.queue, table)
+        self.scheduler = LeaseScheduler(
+            self.queue, self.reader, self.settings, isolation, table.is_owner
+        )
+        for name in self.selectors:
+            self._attach(name)
+
+    def join(self, name: str, selector: str = "") -> None:
+        self.selectors[name] = selector
+        self.apply(opened=(SessionOpening(name, 5_000),))
+        self._attach(name)
+
+    def leave(self, name: str) -> None:
+        del self.selectors[name]
+        consumer = self.table.get(name)
+        self.scheduler.targeting.remove(consumer)
+        self.table.remove(consumer)
+        self.apply(closed=(consumer.number, 0))
+
+    def _attach(self, name: str) -> None:
+        opened = pb.OpenConsumer(
+            session_id=name,
+            message_bytes_max=100_000,
+            session_timeout_ms=5_000,
+            selector=self.selectors[name],
+            is_pooled=True,
+        )
+        consumer = AttachedConsumer(
+            opened, partition=0, last_lease_id=0, changed=lambda _: None, wake=lambda: None
+        )
+        self.scheduler.targeting.add(consumer)
+        self.table.add(consumer)
+        consumer.attached(self.queue.session_numbers[name], 0, 0)
+        self.scheduler.targeting.bind(consumer)
+
+    async def step(self, credit, *, ack=(), retry=(), is_rejected=False) -> list[tuple[str, int]]:
+        """Runs a turn, and returns the sessions and offsets that it has leased, in order."""
+        await asyncio.sleep(0)
+        for consumer in self.table:
+            records = consumer._state.given_records + credit.get(consumer.session.session_id, 0)
+            consumer.allow(pb.Allow(records=records, bytes=1 << 50))
+        settled = tuple(n for offset in ack for n in (self.lease_of[offset], offset, 1))
+        returned = tuple(n for at, due in retry for n in (self.lease_of[at], at, 1, 1, due))
+        first_id, index = self.queue.next_id, self.node.log.last_index + 1
+        plan = self.scheduler.schedule(
+            self.table.begin_entry(index, single_active=False),
+            self.now_ms,
+            self.settings,
+            index=index,
+            settled=settled,
+            returning=returned[::5],
+        )
+        if not is_rejected:
+            changes = {"granted": plan.granted, "selected": plan.selected, "dropped": plan.dropped}
+            self.apply(settled=settled, returned=returned, sorted=tuple(plan.sorted), **changes)
+            self.table.sync_from_state(index)
+        self.scheduler.turn_ended()
+        leased = []
+        for lease_id in range(first_id, self.queue.next_id):
+            if lease := self.queue.leases.get(lease_id):
+                for offset in offsets_of(lease.base_offset, lease.bits):
+                    self.lease_of[offset] = lease_id
+                    leased.append((self.queue.sessions[lease.session].session_id, offset))
+        self.has_more_work = bool(
+            plan.has_more_work or leased or self.scheduler.targeting.is_searching
+        )
+        return leased
+
+    async def serve(self, **credit: int) -> dict[str, list[int]]:
+        """Runs turns until the scheduler rests, and returns the offsets by session."""
+        leased: dict[str, list[int]] = {}
+        for _ in range(10_000):
+            for name, offset in await self.step(credit):
+                leased.setdefault(name, []).append(offset)
+                credit[name] -= 1
+            if not self.has_more_work:
+                return leased
+        raise AssertionError("the scheduler never comes to rest")
+
+
+async def test_a_long_backlog_is_searched_once_and_in_bounded_turns(tmp_path, monkeypatch) -> None:
+    lookups, lookup = [], scan.selector_lookup
+    monkeypatch.setattr(scan, "selector_lookup", lambda *a: lookups.append(0) or lookup(*a))
+    queue = TargetedQueue(tmp_path)
+    for _ in range(20):
+        queue.produce([colored("blue")] * 1_000)
+    queue.produce([colored("red")] * 2)
+    queue.join("red", RED)
+    leased = []
+    while not leased:
+        before, leased = len(lookups), await queue.step({"red": 1})
+        assert len(lookups) - before < 2_500
+    assert leased == [("red", 20_000)]
+    await queue.step({}, retry=[(20_000, 0)])
+    assert await queue.serve(red=9) == {"red": [20_000, 20_001]}
+    assert len(lookups) == 20_003
+    (search,) = queue.scheduler.targeting.scans.values()
+    assert len(search.matches.bits) + len(search.unexamined.bits) <= 2
+    queue.join("any")
+    assert await queue.serve(any=30_000) == {"any": list(range(20_000))}
+
+
+async def test_an_urgent_match_behind_a_backlog_comes_first(tmp_path) -> None:
+    queue = TargetedQueue(tmp_path)
+    queue.produce([colored("red"), *[colored("blue")] * 9_000, colored("red", priority=5)])
+    await queue.serve()
+    queue.join("red", RED)
+    assert await queue.serve(red=2) == {"red": [9_001, 0]}
+
+
+async def test_a_selector_sees_the_delivery_count_of_a_returned_record(tmp_path) -> None:
+    queue = TargetedQueue(tmp_path)
+    queue.produce([colored("red")])
+    queue.join("first", "NOT JMSRedelivered")
+    queue.join("again", "JMSRedelivered")
+    assert await queue.serve(first=1, again=1) == {"first": [0]}
+    await queue.step({}, retry=[(0, 0)])
+    assert await queue.serve(first=1, again=1) == {"again": [0]}
+
+
+async def test_selectors_are_limited_and_unused_ones_make_room(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(targeting, "SELECTORS_MAX", 2)
+    queue = TargetedQueue(tmp_path)
+    queue.join("red", RED)
+    queue.join("blue", BLUE)
+    refusal, limits = queue.scheduler.targeting.refusal, queue.table.get("red").limits
+    assert (refusal(RED, limits), refusal("a = 1", limits).reason) == (None, "QUOTA")
+    queue.leave("blue")
+    assert refusal("a = 1", limits) is None
+
+
+async def test_only_long_scans_outlive_their_consumers(tmp_path) -> None:
+    queue = TargetedQueue(tmp_path)
+    for records, kept in ((10, 0), (2_000, 1)):
+        queue.produce([colored("blue")] * records)
+        queue.join("red", RED)
+        assert await queue.serve(red=1) == {}
+        queue.leave("red")
+        await queue.serve()
+        assert len(queue.scheduler.targeting.scans) == kept
+
+
+async def test_new_groups_are_spread_over_consumers_with_large_windows(tmp_path) -> None:
+    queue = TargetedQueue(tmp_path, message_groups=True)
+    queue.produce([Record(key=b"%d" % (n % 9)) for n in range(900)])
+    for name in "abc":
+        queue.join(name)
+    leased = await queue.serve(a=1_000, b=1_000, c=1_000)
+    assert [len(offsets) for offsets in leased.values()] == [300] * 3
+
+
+async def test_a_record_that_is_too_large_holds_up_only_its_group(tmp_path) -> None:
+    queue = TargetedQueue(tmp_path, message_groups=True)
+    large = bytes(200_000)
+    for fields in ({"key": b"a", "value": large}, {"key": b"a"}, {"value": large}, {"key": b"b"}):
+        queue.produce([colored("red", **fields)])
+    for name, selector in (("red", RED), ("any", "")):
+        queue.join(name, selector)
+    assert await queue.serve(red=9) == {"red": [3]}
+    assert await queue.serve(any=9) == {}
+    assert [list(queue.table.get(name).skipped) for name in ("red", "any")] == [[0, 2], [2]]
+
+
+async def test_only_the_most_recent_idle_groups_are_remembered(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(groups, "GROUPS_MAX", 10)
+    queue = TargetedQueue(tmp_path, message_groups=True)
+    queue.produce([Record(key=b"%d" % n) for n in range(25)])
+    queue.join("a")
+    for first, end in ((0, 10), (10, 20), (20, 25)):
+        assert await queue.serve(a=100) == {"a": list(range(first, end))}
+        await queue.step({}, ack=range(first, end))
+    await queue.serve()
+    assert queue.scheduler.backlog.groups.count(queue.table.get("a").number) == 10
+
+
+class Model:
+    """Knows what each record waits for, and which consumer has each group."""
+
+    def __init__(self, queue: TargetedQueue) -> None:
+        self.queue = queue
+        self.records: list[Record] = []
+        self.due_ms: dict[int, int] = {}  # of the waiting records
+        self.retried: set[int] = set()
+        self.holders: dict[int, str] = {}
+        self.owners: dict[bytes, str] = {}
+
+    def group_of(self, offset: int) -> bytes:
+        return self.records[offset].key if self.queue.settings.message_groups else b""
+
+    def selects(self, name: str, offset: int) -> bool:
+        color = self.records[offset].headers[0].value.decode()
+        return self.queue.selectors[name] in ("", f"color = '{color}'")
+
+    def may_take(self, name: str, offset: int) -> bool:
+        now_ms = self.queue.now_ms
+        if self.due_ms[offset] > now_ms or not self.selects(name, offset):
+            return False
+        if not (key := self.group_of(offset)):
+            return True
+        holders = {one for at, one in self.holders.items() if self.group_of(at) == key}
+        is_blocked = any(
+            self.group_of(at) == key and self.due_ms.get(at, 0) > now_ms for at in self.retried
+        )
+        return not is_blocked and holders | {self.owners.get(key, name)} == {name}
+
+    def lease(self, name: str, offset: int) -> None:
+        assert self.may_take(name, offset), (name, offset)
+        record, key = self.records[offset], self.group_of(offset)
+        if key or (self.queue.selectors[name] and not self.queue.settings.message_groups):
+            passed = [
+                at
+                for at in self.due_ms
+                if at < offset and self.group_of(at) == key and self.selects(name, at)
+                if self.records[at].priority == record.priority
+                if not self.records[at].delay_ms and (key or self.due_ms[at] <= self.queue.now_ms)
+            ]
+            assert not passed, f"{offset} has overtaken {passed} at {name}"
+        del self.due_ms[offset]
+        self.holders[offset] = name
+        self.owners[key] = name
+        if len(record.headers) > 1:
+            del self.owners[key]
+
+
+def disturb(model: Model, random: Random, new_name: str, kinds, priorities) -> None:
+    """Does one of the things that happen between two turns."""
+    queue = model.queue
+    draw = random.random()
+    if draw < 0.3:
+        batch = [
+            colored(
+                random.choice(["red", "blue", "grey"]),
+                closes=random.random() < 0.1,
+                key=random.choice([None, b"a", b"b", b"c", b"d", b"e"]),
+                priority=random.choice(priorities),
+                delay_ms=1_000 if random.random() < 0.05 else None,
+            )
+            for _ in range(random.randint(1, 9))
+        ]
+        for record in batch:
+            model.due_ms[len(model.records)] = record.delay_ms and queue.now_ms + 1_000
+            model.records.append(record)
+        queue.produce(batch)
+    elif draw < 0.4 and len(queue.selectors) < 4:
+        queue.join(new_name, random.choice(kinds))
+    elif draw < 0.44 and queue.selectors:
+        queue.leave(name := random.choice(list(queue.selectors)))
+        for offset in [at for at, one in model.holders.items() if one == name]:
+            del model.holders[offset]
+            model.due_ms[offset] = 0
+        model.owners = {key: one for key, one in model.owners.items() if one != name}
+    elif draw < 0.46:
+        queue.change_leader()
+        model.owners.clear()
+    elif draw < 0.55:
+        queue.now_ms += 500
+
+
+@pytest.mark.parametrize("seed", tiered(range(300), longer=12))
+async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypatch, seed) -> None:
+    random = Random(seed)
+    monkeypatch.setattr(available, "BLOCK_OFFSETS", 16)
+    monkeypatch.setattr(scan, "_STEP_US", 20)
+    monkeypatch.setattr(scan, "_LOOK_AHEAD_RECORDS", 3)
+    monkeypatch.setattr(scan, "_BEHIND_ROWS_MAX", random.choice([2, 1_000]))
+    monkeypatch.setattr(budget, "SLICE_US", random.choice([60, 5_000]))
+    is_tight = random.random() < 0.2
+    monkeypatch.setattr(groups, "PARKED_BYTES_MAX", 1_000 if is_tight else 1 << 20)
+    queue = TargetedQueue(tmp_path, message_groups=seed % 3 > 0)
+    model, kinds = Model(queue), ["", ""] if is_tight else ["", "", RED, RED, BLUE]
+    priorities = random.choice([[0], [0, 0, 3]])
+
+    for step in range(120):
+        disturb(model, random, f"c{step}", kinds, priorities)
+        credit = {name: random.choice([0, 1, 4]) for name in queue.selectors}
+        done = [offset for offset in model.holders if random.random() < 0.3]
+        retry = [(at, random.choice([0, queue.now_ms + 1_000])) for at in done[::4]]
+        ack = [at for at in done if at not in dict(retry)]
+        # A rejected turn may give away or close a group, which the model cannot see.
+        if random.random() < 0.05:
+            await queue.step(credit, ack=ack, retry=retry, is_rejected=True)
+            model.owners.clear()
+        leased = await queue.step(credit, ack=ack, retry=retry)
+        for name, offset in leased:
+            model.lease(name, offset)
+        for offset in done:
+            del model.holders[offset]
+        model.due_ms.update(retry)
+        model.retried.update(dict(retry))
+        for name, offset in leased:
+            key = model.group_of(offset)
+            assert not key or all(model.group_of(at) != key for at, _ in retry), (name, offset)
+
+    # With every group free, consumers of the two colors must get all of their records.
+    for name in list(queue.selectors):
+        queue.leave(name)
+    queue.now_ms += 2_000
+    left = sorted([*model.due_ms, *model.holders])
+    for color in ("red", "blue", "grey"):
+        queue.join(color, f"color = '{color}'")
+        leased = (await queue.serve(**{color: 10_000})).get(color, [])
+        assert sorted(leased) == [at for at in left if model.selects(color, at)]
+        await queue.step({}, ack=leased)
+        queue.leave(color)
+    await queue.serve()
+    if (state := queue.scheduler.backlog.groups) is not None:
+        assert (state._groups, state.lanes, state.parked, state._parked_bytes) == ({}, {}, {}, 0)

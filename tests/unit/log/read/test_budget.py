@@ -1,0 +1,36 @@
+"""Whose turn it is to hold something for a client (node/log/read/budget.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+from node.log.read.budget import BudgetShare, ReadBudget
+from tests.simulation.loop import run_simulation
+
+
+def test_who_does_not_use_its_turn_holds_up_nobody() -> None:
+    """Its client takes nothing, so it does not come to ask again."""
+
+    async def scenario(_random: Random) -> None:
+        budget = ReadBudget(100)
+        woken: list[str] = []
+        first, stuck, last = (
+            BudgetShare(budget, wake=lambda name=name: woken.append(name), drop=lambda: None)
+            for name in ("first", "stuck", "last")
+        )
+        assert first.has_room()
+        first.hold(100)
+        assert not stuck.has_room()
+        assert not last.has_room()
+        first.release()
+        assert woken == ["stuck"]
+        await asyncio.sleep(3.0)
+        assert woken == ["stuck", "last"]
+        assert last.has_room()
+        last.hold(100)
+        assert not stuck.has_room(), "it waits again"
+        last.close()
+        assert woken == ["stuck", "last", "stuck"]
+
+    run_simulation(scenario, seed=1)
