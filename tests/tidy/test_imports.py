@@ -1,29 +1,24 @@
-"""Arrows between rooms point one way, and pure rooms are pure."""
+"""Checks that imports follow tests/tidy/layers.py and form no cycles."""
 
 import sys
 from collections.abc import Sequence
 from graphlib import CycleError, TopologicalSorter
 
-from tests.tidy.layers import IMPURE, ROOMS, room_of
+from tests.tidy import layers
 from tests.tidy.source import Source, product_sources, snippet, within
-
-OURS = ("cluster", "node", "quorumq", "bench", "jepsen", "tests")
 
 
 def wrong_imports(source: Source) -> list[str]:
-    room = room_of(source.module)
-    if room is None:
-        return [f"{source.path}: in no room of tests/tidy/layers.py"]
-    wrong = []
+    allowed = layers.allowed_imports(source.module)
+    if allowed is None:
+        return [f"{source.path}: belongs to no package of tests/tidy/layers.py"]
+    is_pure, wrong = layers.is_pure(source.module), []
     for line, name in source.imports:
-        where = f"{source.path}:{line}: {room.name} may not import {name}"
-        if within(name, OURS):
-            if not within(name, room.may_import):
-                wrong.append(where)
-        elif name.split(".")[0] in sys.stdlib_module_names:
-            if room.pure and within(name, IMPURE):
-                wrong.append(f"{where}: the room is pure")
-        elif not within(name, room.third_party):
+        where = f"{source.path}:{line}: may not import {name}"
+        if name.split(".")[0] in sys.stdlib_module_names:
+            if is_pure and within(name, layers.IMPURE):
+                wrong.append(f"{where}, because it must be deterministic")
+        elif not within(name, allowed):
             wrong.append(where)
     return wrong
 
@@ -44,6 +39,10 @@ def import_circle(sources: Sequence[Source]) -> list[str]:
         return name if name in modules else name.rpartition(".")[0]
 
     graph = {s.module: modules & {module_of(name) for _, name in s.imports} for s in sources}
+    return circle_in(graph)
+
+
+def circle_in(graph) -> list[str]:
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
@@ -72,16 +71,34 @@ def test_only_wire_knows_both_raft_messages_and_their_protobuf() -> None:
     assert [path for path in knowing if path != "cluster/wire.py"] == []
 
 
-def test_every_room_is_in_the_table_once_and_exists() -> None:
-    modules = [module for room in ROOMS for module in room.modules]
-    assert len(modules) == len(set(modules))
+def test_node_has_no_other_top_level_package() -> None:
+    modules = [s.module.split(".") for s in product_sources() if s.module.startswith("node.")]
+    assert {".".join(parts[:2]) for parts in modules} == {*layers.LAYERS, *layers.PUBLIC}
+
+
+def test_the_folders_of_a_package_do_not_import_each_other_in_a_circle() -> None:
+    def folder(name):
+        return ".".join(name.split(".")[:3])
+
+    graph = {}
+    for source in product_sources():
+        if within(source.module, layers.LAYERS[4:9]):
+            own = folder(source.module)
+            graph.setdefault(own, set()).update({folder(n) for _, n in source.imports} - {own})
+    assert circle_in(graph) == []
+
+
+def test_every_module_that_the_rules_name_exists() -> None:
     there = [source.module for source in product_sources()]
-    named = [*modules, *(name for room in ROOMS for name in room.may_import)]
+    named = {*layers.LIBRARIES, *layers.RESTRICTED}.union(
+        *layers.PURE, *layers.EXCEPTIONS, *map(layers.allowed_imports, there)
+    )
+    named = {n for n in named if within(n, ("cluster", "node", "quorumq", "bench", "jepsen"))}
     missing = {name for name in named if not any(within(module, (name,)) for module in there)}
     assert missing == {"cluster.v1", "node.v1", "quorumq.v1"}, "which are generated"
 
 
-def test_the_arrow_rule_can_fail() -> None:
+def test_the_import_rule_can_fail() -> None:
     forbidden = {
         "cluster.group": [
             "import node.base.config",
@@ -124,13 +141,14 @@ def test_the_arrow_rule_can_fail() -> None:
         "node.base.rpc.errors": ["import node.log.produce.service", "import node.server.services"],
         "node.protocols.grpc.adapter": ["import node.delivery.service"],
         "elsewhere": [""],
+        "node.new_package": [""],
     }
     for module, texts in forbidden.items():
         for text in texts:
             assert len(wrong_imports(snippet(text, module))) == 1, (module, text)
 
 
-def test_the_arrow_rule_lets_good_imports_pass() -> None:
+def test_the_import_rule_lets_good_imports_pass() -> None:
     allowed = {
         "cluster.raft.core": "from dataclasses import dataclass\nfrom .log import RaftLog",
         "cluster.controller.reconciler": "import asyncio\nfrom cluster.controller import catalog",

@@ -6,7 +6,7 @@ import re
 import tokenize
 from collections.abc import Iterator
 
-from tests.tidy.layers import room_of
+from tests.tidy.layers import is_pure
 from tests.tidy.source import ROOT, Source, all_sources, product_sources, snippet
 
 FUNCTION_LINES_MAX = 60
@@ -125,8 +125,8 @@ def uses_of_wait_for(source: Source) -> Iterator[str]:
             yield f"{source.path}:{item.lineno}"
 
 
-def test_pure_rooms_never_iterate_over_a_set() -> None:
-    pure = [s for s in product_sources() if (room := room_of(s.module)) and room.pure]
+def test_pure_modules_never_iterate_over_a_set() -> None:
+    pure = [s for s in product_sources() if is_pure(s.module)]
     assert pure
     assert [found for source in pure for found in set_iterations(source)] == []
 
