@@ -47,7 +47,6 @@ from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node.api.auth.options import SecurityOptions
-from node.api.turns import InputTurns
 from node.base import startup
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, watch_loop
@@ -56,6 +55,7 @@ from node.base.rpc.peer_channel import PeerChannel, PeerServices
 from node.base.tls.certificates import hosts_of
 from node.base.tls.exposure import exposure_warnings, host_warnings
 from node.base.tls.terminator import TlsTerminator
+from node.base.work.runners import InputTurns
 from node.log.produce.service import ProduceLimits
 from node.partition.commands import NewerMachineVersion
 from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit

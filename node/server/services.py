@@ -40,12 +40,12 @@ from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
 from node.api.topics.log_writing import LogWritingApi
 from node.api.topics.publishing import PublisherApi
-from node.api.turns import InputTurns
 from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.base.rpc import methods as own
 from node.base.rpc.call import Deadline, Handler
 from node.base.rpc.peer_channel import NodeChannels, SharedChannels
+from node.base.work.runners import InputTurns
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
 from node.delivery.redis_groups.service import GroupService

@@ -21,7 +21,7 @@ from node.base.records.ingest import (
     ingest,
     parse,
 )
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from node.partition.append_runs import run_places
 from node.partition.commands import Append, Reason
 from node.v1 import command_pb2

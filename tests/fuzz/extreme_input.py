@@ -22,7 +22,7 @@ from node.api.auth.credentials import parse_authorization
 from node.base.filters.cel import record_filter
 from node.base.records.batches import split_by_partition
 from node.base.records.ingest import BatchLimits, ingest
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from node.delivery.queue.receipts import subscription_of
 from node.protocols.sqs.exchange import REQUEST_BYTES_MAX, SqsRequest
 from node.protocols.sqs.protocol import parse_request

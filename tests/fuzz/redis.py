@@ -13,11 +13,11 @@ from typing import Any, cast
 from node.api.access.ticket import Ticket
 from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
-from node.api.work import PacedWork
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.scheduling.budget import WorkBudget
+from node.base.work.budget import WorkBudget
+from node.base.work.runners import PacedWork
 from node.protocols.connection.listener import Port
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.server import ServerParts

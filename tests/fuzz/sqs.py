@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 
 from google.protobuf.message import DecodeError
 
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from node.protocols.sqs import queue_attributes, tags
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.exchange import SqsRequest, error_response, result_response

@@ -14,10 +14,10 @@ from typing import Any, cast
 from node.api.access.ticket import Ticket
 from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
-from node.api.work import PacedWork
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
-from node.delivery.queue.scheduling.budget import WorkBudget
+from node.base.work.budget import WorkBudget
+from node.base.work.runners import PacedWork
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
 from node.protocols.activemq.stomp.frames import FatalError, Frame, Version, encode_frame

@@ -11,10 +11,12 @@ from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
 
-from node.base.filters.paced_selector import PacedSelector
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import Selector, compile_selector, compiling_us
 from node.base.records.batches import records_of
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
+from node.base.work.runners import WorkPace
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.redis_groups import views as named
 from node.log.redis_streams.index import shown_id
@@ -56,7 +58,9 @@ async def browse(
     response, store = pb.BrowseRecordsResponse(), local.store
     position, looked_at, size = int(request.page_token), 0, 0
     within = Deadline(_LOOK_S)
-    selector = PacedSelector(request.selector) if request.selector else None
+    selector = compile_selector(request.selector) if request.selector else None
+    pace = WorkPace()
+    await pace.spend(compiling_us(request.selector))
     while looked_at < _RECORDS_LOOKED_AT_MAX and within.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
@@ -87,7 +91,7 @@ async def browse(
                 partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
             )
             _tell_state(shown, queue, *held[offset])
-            if await _is_wanted(request, selector, shown, body):
+            if await _is_wanted(request, selector, pace, shown, body):
                 shown.entry_id = shown_id(store, stored.row, offset)
                 response.records.append(shown)
                 size += shown.ByteSize()
@@ -158,7 +162,8 @@ def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, ho
 
 async def _is_wanted(
     request: pb.BrowseRecordsRequest,
-    selector: PacedSelector | None,
+    selector: Selector | None,
+    pace: WorkPace,
     shown: pb.BrowsedRecord,
     body: bytes,
 ) -> bool:
@@ -177,7 +182,9 @@ async def _is_wanted(
     if selector is not None:
         # A waiting record is judged as it would be for its next delivery.
         count = shown.delivery_count + (shown.state != pb.RECORD_STATE_LEASED)
-        if not await selector.matches(record, count):
+        is_selected = selector.selects(values := selector_lookup(record, count))
+        await pace.spend(values.spent_us)
+        if not is_selected:
             return False
     if len(body) <= _RECORD_BYTES_MAX:
         shown.record.CopyFrom(record)

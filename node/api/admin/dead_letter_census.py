@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
+from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.subscription_settings import queue_settings
-from node.store.replica.pacing import WorkPace
 from quorumq.v1 import admin_pb2 as pb
 
 
@@ -22,7 +22,7 @@ class DeadLetterCensus:
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._finder = TargetFinder(catalog)
-        self._pace = WorkPace()
+        self._pace = WorkPace(BACKGROUND_PAUSE_S)
         self._named: set[str] = set()
         self._delay_queues: set[str] = set()
         # Both have the letters ever given up for a target: by failure, and after a delay.

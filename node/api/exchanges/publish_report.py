@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from node.api.access.exchange_rights import describe_right
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.messaging.routing.copies import Failures, RoutedMessage
-from node.messaging.routing.paced_work import Steps
 from node.messaging.routing.router import Route
 from quorumq.v1 import routing_pb2 as pb
 

@@ -23,6 +23,7 @@ from node.base.records.origin import EXCHANGE_HEADER
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.base.rpc.produce_request import ReceivedProduce
+from node.base.work.runners import NotQuick
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.messaging.routing.copies import (
     COPY_BYTES,
@@ -33,7 +34,6 @@ from node.messaging.routing.copies import (
     answered,
 )
 from node.messaging.routing.matching import TooManySteps
-from node.messaging.routing.paced_work import NotQuick
 from node.messaging.routing.refusals import RefusedByAll
 from node.messaging.routing.router import (
     KEYS_MAX,

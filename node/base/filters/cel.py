@@ -25,7 +25,7 @@ from string import whitespace
 from struct import Struct
 from typing import Any, NamedTuple, NoReturn
 
-from node.base.records.steps import Steps
+from node.base.work.steps import Steps
 from quorumq.v1 import records_pb2 as pb
 
 FILTER_BYTES_MAX = 1_000

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from node.base.filters.cel import record_filter
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import compile_selector
-from node.base.records.steps import Steps
+from node.base.work.steps import Steps
 from quorumq.v1 import records_pb2 as pb
 
 

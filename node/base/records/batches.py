@@ -21,7 +21,7 @@ from node.base.records.ingest import (
     parse,
     refuse_unknown,
 )
-from node.base.records.steps import Steps
+from node.base.work.steps import Steps
 from node.partition.commands import Reason
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2

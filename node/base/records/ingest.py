@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from node.base.records.runs import QUICK_BYTES, Run, envelope_and_records, runs_of
-from node.base.records.steps import Steps, completed
+from node.base.work.steps import Steps, completed
 from node.partition.commands import (
     DEDUP_ID_BYTES_MAX,
     PRODUCER_STATE_BYTES_MAX,

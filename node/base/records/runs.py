@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from node.base.records.steps import Steps
 from node.base.records.wire_fields import fields_of
+from node.base.work.steps import Steps
 
 # This much is parsed without a look at its fields. It covers a batch of the default size.
 QUICK_BYTES = 1_200_000

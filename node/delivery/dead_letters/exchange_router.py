@@ -21,6 +21,7 @@ from node.base.records.ingest import RESERVED_PREFIX
 from node.base.records.origin import exchange_field, exchange_of, remove_exchange
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all, ask_each
+from node.base.work.budget import BYTES_PER_US, RECORD_US
 from node.delivery.dead_letters.letters import (
     BATCH_BYTES,
     BATCH_RECORDS,
@@ -36,7 +37,6 @@ from node.delivery.dead_letters.routes import (
     split_by_partition,
 )
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
-from node.delivery.queue.scheduling.budget import BYTES_PER_US, RECORD_US
 from node.log.produce.fan_out_window import FanOutWindow, is_wide
 from node.partition.commands import DeadLetterOrigin
 from node.partition.offset_bits import offsets_of

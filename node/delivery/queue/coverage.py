@@ -12,7 +12,7 @@ from dataclasses import replace
 from node.base.filters.cel import record_filter
 from node.base.filters.records import record_predicate
 from node.base.filters.subjects import matches_subject
-from node.base.records.steps import in_turns
+from node.base.work.steps import in_turns
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.subscription_settings import QueueSettings

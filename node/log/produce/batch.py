@@ -17,7 +17,7 @@ from enum import IntEnum, auto
 from cluster import features
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_steps
-from node.base.records.steps import Steps
+from node.base.work.steps import Steps
 from node.partition import commands
 from node.partition.append_runs import run_places
 from node.partition.commands import Append, ProducerSequence, TransactionRef

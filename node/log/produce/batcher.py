@@ -12,8 +12,8 @@ from cluster.api import ControllerUnavailable
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.records.batches import batch_of
 from node.base.records.ingest import BatchLimits, BatchRefused, Ingested, ingest, ingest_steps
-from node.base.records.steps import Steps, in_turns
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.work.steps import Steps, in_turns
 from node.log.produce.batch import Budget, ProducedBatch
 from node.log.produce.fan_out_window import FanOutWindow, WindowPlace
 from node.log.produce.overflow import Overflow, overflow_of

@@ -20,8 +20,8 @@ from cluster.api import Leadership, ProposalLost, ProposalOutcomeUnknown, RaftRe
 from cluster.interfaces import Engine
 from node.base.counters import NodeCounters
 from node.base.records.batches import divide
-from node.base.records.steps import Steps, completed
 from node.base.rpc.errors import RequestRefused, of_reply, reason_of, refused_of
+from node.base.work.steps import Steps, completed
 from node.log.produce.batch import Budget, Checked, ProducedBatch, State
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate, overflow_of

@@ -22,10 +22,10 @@ from node.base.records.ingest import (
     check_size,
     is_costly,
 )
-from node.base.records.steps import completed, reporting
 from node.base.rpc.call import HOLD_S, Deadline, Send
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
 from node.base.rpc.produce_request import ReceivedProduce
+from node.base.work.steps import completed, reporting
 from node.log.produce.batch import Budget, ProducedBatch
 from node.log.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.log.produce.links import Links

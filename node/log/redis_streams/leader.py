@@ -10,9 +10,9 @@ from cluster.api import Throttled
 from cluster.interfaces import Engine
 from node.base.counters import NodeCounters
 from node.base.records.ingest import Ingested, ingest_steps
-from node.base.records.steps import reporting
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import of_reply
+from node.base.work.steps import reporting
 from node.log.produce.service import ProduceService
 from node.log.read.held_back import (
     TRANSACTION_WAIT_S,

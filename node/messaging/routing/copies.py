@@ -13,14 +13,14 @@ from node.base.counters import NodeCounters
 from node.base.records.delay_header import delayed_copy
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
-from node.delivery.queue.scheduling.budget import BYTES_PER_US
+from node.base.work.budget import BYTES_PER_US
+from node.base.work.runners import PacedWork
 from node.log.produce.fan_out_window import is_wide
 from node.log.produce.publications import Outcome
 from node.log.produce.publisher import Publisher
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.service import TransientQueues
-from node.messaging.routing.paced_work import PacedWork
 from node.messaging.routing.refusals import RefusedByAll, asks_for_nack, is_by_queue, is_valid
 from node.messaging.routing.router import Route
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE

@@ -12,7 +12,7 @@ from hashlib import blake2b
 from math import inf, log
 
 from node.base.rpc.errors import bad_request
-from node.messaging.routing.paced_work import Steps
+from node.base.work.steps import Steps
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
 from quorumq.v1.records_pb2 import Header, Record
 

@@ -12,9 +12,9 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
 from node.base.filters.wildcards import NodeSet, WildcardTrie, advance, words_of
+from node.base.work.steps import Steps
 from node.messaging.routing.arguments import Pair, condition_of
 from node.messaging.routing.hashing import HashMatcher
-from node.messaging.routing.paced_work import Steps
 from node.store.metadata.routing.model import StoredBinding
 
 K = TypeVar("K", bound=Hashable)

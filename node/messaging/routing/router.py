@@ -9,6 +9,8 @@ from itertools import islice
 
 from node.base.records.origin import exchange_field
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedWork
+from node.base.work.steps import Steps
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.messaging.queues.transient.directory import (
     TransientDirectory,
@@ -26,7 +28,6 @@ from node.messaging.routing.matching import (
     StepBudget,
     TopicMatcher,
 )
-from node.messaging.routing.paced_work import PacedWork, Steps
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.routing.model import (
     DEFAULT_EXCHANGE,

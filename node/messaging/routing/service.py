@@ -9,15 +9,15 @@ from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
+from node.base.work.budget import WorkBudget
+from node.base.work.runners import PacedWork
 from node.delivery.dead_letters.routes import LetterCopy
-from node.delivery.queue.scheduling.budget import WorkBudget
 from node.log.produce.publisher import Publisher
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.copies import CopySender, Failures, RoutedMessage
-from node.messaging.routing.paced_work import PacedWork
 from node.messaging.routing.router import ExchangeRouter, Route, RoutedQueue
 from node.messaging.routing.topology import RoutingTopology
 from node.store.metadata.catalog_access import CatalogAccess

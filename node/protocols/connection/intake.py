@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from node.api.turns import InputTurns
+from node.base.work.runners import InputTurns
 from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 

@@ -6,7 +6,8 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator
 
-from node.api.work import PacedWork, Steps
+from node.base.work.runners import PacedWork
+from node.base.work.steps import Steps
 from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
 
 # Deliveries stop when a turn has produced this much, or when the socket takes no more.

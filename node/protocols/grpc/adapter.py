@@ -12,13 +12,13 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from node.api.turns import InputTurns
-from node.api.work import Steps
 from node.base.counters import NodeCounters
 from node.base.rpc.backup_methods import IMPORT_PARTITION
 from node.base.rpc.call import Handler
 from node.base.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
 from node.base.rpc.methods import PRODUCE, PRODUCE_STREAM
+from node.base.work.runners import InputTurns
+from node.base.work.steps import Steps
 from node.protocols.grpc.legacy_clients import with_legacy_clients
 from node.protocols.grpc.request_size import LIST_ITEMS_MAX, check_request
 from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method

@@ -12,9 +12,9 @@ from typing import Any
 
 from google.protobuf import descriptor_pool
 
-from node.base.records.steps import Steps
 from node.base.records.wire_fields import fields_of
 from node.base.rpc.errors import bad_request
+from node.base.work.steps import Steps
 
 # In each of its lists. Methods allow that many or fewer, and some look at all before they count.
 LIST_ITEMS_MAX = 20_000

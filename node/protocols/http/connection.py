@@ -18,8 +18,8 @@ from node.api.admin.connections.calls import (
 )
 from node.api.auth.credentials import AUTHORIZATION_BYTES_MAX
 from node.api.context import RequestContext
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.http import server_log

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 from kafka.protocol.metadata import ApiVersionsRequest
 
-from node.api.work import PacedWork, Steps
+from node.base.work.runners import PacedWork
+from node.base.work.steps import Steps
 from node.protocols.connection.output import Buffer
 from node.protocols.kafka.long_messages import RequestDecoder, ResponseEncoder, count_elements
 from node.protocols.kafka.request_check import (

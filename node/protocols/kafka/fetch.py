@@ -12,8 +12,8 @@ from kafka.protocol.consumer import FetchRequest
 
 from node.api.auth.quotas import Traffic
 from node.api.topics.log_reading import FetchedPartition, LogReadingApi
-from node.api.work import PacedWork
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedWork
 from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of

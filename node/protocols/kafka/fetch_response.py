@@ -6,7 +6,7 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from node.api.work import Steps
+from node.base.work.steps import Steps
 from node.protocols.kafka.errors import KafkaCode
 
 _FIRST_LOG_START_VERSION, _FIRST_SESSION_VERSION = 5, 7

@@ -12,7 +12,7 @@ from typing import Any
 from kafka.protocol.schemas.fields.codecs import Int32, UnsignedVarInt32
 from kafka.protocol.schemas.fields.codecs.encode_buffer import EncodeBuffer
 
-from node.api.work import Steps
+from node.base.work.steps import Steps
 from node.protocols.connection.output import Buffer
 from node.protocols.kafka.request_check import STEP_ELEMENTS, LongStruct, RequestCheck
 

@@ -14,8 +14,8 @@ from node.api.redis_streams.entries import (
     NewEntry,
     Outcomes,
 )
-from node.api.work import Steps, completed
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps, completed
 from node.protocols.redis.entry_fields import record_of, records_of
 from node.protocols.redis.entry_ids import ID_US, format_ids
 from node.protocols.redis.entry_options import Xadd, is_plain, is_small, parse_xadd

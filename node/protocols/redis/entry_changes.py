@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.api.redis_streams.entries import Deletion, RefPolicy, pack_id
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.redis.entry_ids import ID_US, parse_id
 from node.protocols.redis.entry_options import POLICIES, digests, parse_xtrim
 from node.protocols.redis.entry_reading import describe

@@ -17,7 +17,7 @@ from node.api.redis_streams.entries import (
     TrimRule,
     pack_id,
 )
-from node.api.work import Steps
+from node.base.work.steps import Steps
 from node.protocols.redis.entry_fields import fitting_record, record_of
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import SYNTAX, CommandError, check_options, parse_integer

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.api.redis_streams.entries import SEQUENCE_MAX, page_ids
-from node.api.work import Steps
+from node.base.work.steps import Steps
 from node.protocols.redis.entry_fields import converted_fields, fields_of
 from node.protocols.redis.pacing import STEP_US
 from node.v1.entries_pb2 import EntryPage

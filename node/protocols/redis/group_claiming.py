@@ -8,7 +8,7 @@ from itertools import islice
 
 from node.api.redis_streams.entries import SEQUENCE_MAX
 from node.api.redis_streams.groups import READ_ENTRIES_MAX, Outcome, id_message, id_of, ids_of
-from node.api.work import Steps
+from node.base.work.steps import Steps
 from node.protocols.redis.entry_ids import ID_US, format_id, parse_id, parse_range
 from node.protocols.redis.group_names import (
     IDS_MAX,

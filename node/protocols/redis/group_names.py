@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from node.api.redis_streams.groups import MISSING, GroupRef
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.redis import replies
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Session

@@ -16,8 +16,8 @@ from node.api.redis_streams.groups import (
     id_message,
     ids_of,
 )
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.redis.entry_following import STREAMS_MAX, parse_timeout_ms
 from node.protocols.redis.entry_ids import format_id, parse_id
 from node.protocols.redis.entry_replies import entry_replies

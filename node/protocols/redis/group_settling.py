@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from node.api.redis_streams.entries import RefPolicy
 from node.api.redis_streams.groups import MISSING, GroupRef, ids_of
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.redis.entry_changes import parse_deletion
 from node.protocols.redis.group_names import (
     check_group,

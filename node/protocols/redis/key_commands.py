@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 
 from cluster.tasks import TaskGroup
 from node.api.redis_streams.keys import Topic, key_of_stream
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.names import NAME_US, key_of

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TypeVar
 
-from node.api.work import Steps
+from node.base.work.steps import Steps
 
 T = TypeVar("T")
 R = TypeVar("R")

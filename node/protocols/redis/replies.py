@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
-from node.api.work import Steps, completed
 from node.base.rpc.errors import refused_of
+from node.base.work.steps import Steps, completed
 from node.protocols.redis.handlers import (
     CommandError,
     Encoded,

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Sequence
 
 from node.api.redis_streams.groups import GroupRef
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_commands import prepare_xack

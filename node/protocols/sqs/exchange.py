@@ -6,12 +6,11 @@ from dataclasses import dataclass
 
 import orjson
 
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps, append_parts
 from node.protocols.sqs import json_format, query_format
 from node.protocols.sqs.errors import SqsError, error_of
 from node.protocols.sqs.identifiers import new_uuid
-from node.protocols.sqs.pacing import append_parts
 from node.protocols.sqs.shapes import Parameters
 
 # A message has at most 1 MiB, and escaping can triple that in either format.

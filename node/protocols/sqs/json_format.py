@@ -7,9 +7,8 @@ from typing import Any
 
 import orjson
 
-from node.api.work import Steps
+from node.base.work.steps import Steps, pass_over, slices
 from node.protocols.sqs.errors import SqsError, quoted
-from node.protocols.sqs.pacing import pass_over, slices
 from node.protocols.sqs.shapes import REQUESTS, ListShape, MapShape, Parameters, Shape
 
 _TARGET_PREFIX = "AmazonSQS."

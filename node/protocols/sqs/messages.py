@@ -29,7 +29,7 @@ from urllib.parse import quote_from_bytes
 import orjson
 
 from node.api.records import WireProtocol, payload_of, protocol_data
-from node.api.work import Steps
+from node.base.work.steps import STEP_BYTES, Steps, pass_over
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, invalid_value
 from node.protocols.sqs.identifiers import UUID_BYTES
 from node.protocols.sqs.json_format import parse_bounded
@@ -41,7 +41,6 @@ from node.protocols.sqs.message_attributes import (
     name_problem,
     parse_attribute,
 )
-from node.protocols.sqs.pacing import STEP_BYTES, pass_over
 from node.protocols.sqs.shapes import Parameters
 from quorumq.v1 import records_pb2 as pb
 

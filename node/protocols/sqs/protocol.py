@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.work.steps import Steps, pass_over
 from node.protocols.sqs import json_format, query_format
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError
@@ -21,7 +21,6 @@ from node.protocols.sqs.exchange import (
 )
 from node.protocols.sqs.listings import QueueListings
 from node.protocols.sqs.move_tasks import MoveTasks
-from node.protocols.sqs.pacing import pass_over
 from node.protocols.sqs.permissions import QueuePermissions
 from node.protocols.sqs.queue_admin import QueueAdministration
 from node.protocols.sqs.receiving import MessageReceiver

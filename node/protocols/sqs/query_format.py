@@ -6,9 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from node.api.work import Steps
+from node.base.work.steps import STEP_BYTES, Steps, append_parts, pass_over, slices
 from node.protocols.sqs.errors import SqsError, invalid, invalid_value, quoted
-from node.protocols.sqs.pacing import STEP_BYTES, append_parts, pass_over, slices
 from node.protocols.sqs.shapes import REQUESTS, ListShape, MapShape, Parameters, Shape, Structure
 
 _FIELDS_MAX = 2_000  # A batch of ten messages with ten attributes each has about 400.

@@ -6,8 +6,8 @@ import asyncio
 
 from node.api.broker import BrokerApi
 from node.api.records import DeliveredRecord, decode_delivery
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps, pass_over
 from node.protocols.sqs import messages
 from node.protocols.sqs.call import SqsCall, integer
 from node.protocols.sqs.identifiers import uuid_text
@@ -18,7 +18,6 @@ from node.protocols.sqs.message_attributes import (
     md5_of_attributes,
 )
 from node.protocols.sqs.messages import StoredMessage
-from node.protocols.sqs.pacing import pass_over
 from node.protocols.sqs.queue_attributes import VISIBILITY_S_MAX, WAIT_S_MAX
 from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.shapes import Parameters

@@ -13,10 +13,11 @@ from hashlib import blake2b
 from itertools import islice
 
 from node.base.records.sparse import keyed_records
+from node.base.work.budget import BYTES_PER_US, STORED_BATCH_US
+from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import ADDRESSED, UNSTAMPED, Compact, EndCompaction, RecordsCompacted
 from node.partition.offset_bits import bits_at, run_bits
-from node.store.replica.pacing import ROW_WORK, WorkPace, work_of
 from node.store.replica.store import PartitionStore, row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 
@@ -50,7 +51,7 @@ class CompactionPass:
         progress = store.machine.compaction
         self._store = store
         self._submit = submit
-        self._pace = WorkPace()
+        self._pace = WorkPace(BACKGROUND_PAUSE_S)
         self._first = progress.clean_offset
         self._end = end
         self._expired_offset = progress.expired_offset(expired_until_ms)
@@ -155,8 +156,8 @@ class CompactionPass:
                     while some := list(islice(records, _RECORDS_PER_SLICE)):
                         yield row, some
                         await self._pace.spend(len(some))
-                    await self._pace.spend(work_of(len(batch)))
-                await self._pace.spend(ROW_WORK)
+                    await self._pace.spend(len(batch) // BYTES_PER_US)
+                await self._pace.spend(STORED_BATCH_US)
             first = rows[-1].next_offset if rows else end
             await asyncio.sleep(0)
 

@@ -17,10 +17,11 @@ from cluster.interfaces import CorruptEntry, CorruptRow, Engine, Entry, StorageE
 from node.base.counters import NodeCounters
 from node.base.records.ingest import BatchRefused
 from node.base.records.sparse import batch_count, shrunk
+from node.base.work.budget import BYTES_PER_US, STORED_BATCH_US
+from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.partition.commands import Append
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
-from node.store.replica.pacing import ROW_WORK, WorkPace, work_of
 from node.store.replica.store import row_bytes, stored_batch
 from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES
 from node.store.storage.record_index import OFFSET_MAX, RecordRow
@@ -51,7 +52,7 @@ class CompactionSweeper:
         self._counters = counters
         self._damaged = damaged
         self._interval_s = interval_ms / 1000
-        self._pace = WorkPace()
+        self._pace = WorkPace(BACKGROUND_PAUSE_S)
 
     async def run(self) -> None:
         while True:
@@ -101,20 +102,22 @@ class CompactionSweeper:
 
     def _reclaim(self, local: LocalReplica, rows: list[RecordRow], *, may_rewrite: bool) -> int:
         """Deletes or rewrites these batches as far as that is due. Returns the work done."""
-        machine, work = local.store.machine, ROW_WORK
+        machine, work = local.store.machine, STORED_BATCH_US
         emptied: list[tuple[list[RecordRow], list[int]]] = [([], [])]  # runs, with their sizes
         rewritten: list[tuple[Entry, int]] = []
         # All is read first, because damage must not leave the log's accounts ahead of the disk.
         for row in rows:
             if machine.live_offset(row.base_offset) >= row.next_offset:
                 entry = local.log.entry(row.entry_index)
-                work += ROW_WORK + work_of(entry.size if entry else 0)
+                work += STORED_BATCH_US + (entry.size // BYTES_PER_US if entry else 0)
                 emptied[-1][0].append(row)
                 emptied[-1][1].append(entry.size + STORED_OVERHEAD_BYTES if entry else 0)
                 continue
             removed = machine.compacted.bits(row.base_offset, row.record_count)
             entry = local.log.entry(row.entry_index) if removed else None
-            work += ROW_WORK + (work_of(entry.size) + row.record_count if entry else 0)
+            work += STORED_BATCH_US + (
+                entry.size // BYTES_PER_US + row.record_count if entry else 0
+            )
             if emptied[-1][0]:
                 emptied.append(([], []))
             if entry is not None and may_rewrite and (new := _without(entry, row, removed)):

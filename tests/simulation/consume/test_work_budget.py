@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from node.base.filters.subjects import SubjectTrie
-from node.delivery.queue.scheduling import budget
+from node.base.work import budget
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.produce.test_produce_seams import lead

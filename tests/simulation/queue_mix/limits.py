@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from node.base.work import budget
 from node.delivery.dead_letters import mover
 from node.delivery.queue.scheduling import (
     attached,
-    budget,
     classification,
     delay,
     key_order,

@@ -4,7 +4,7 @@ from hashlib import blake2b
 
 import pytest
 
-from node.api.work import completed
+from node.base.work.steps import completed
 from node.partition.redis_streams.ids import pack_runs
 from node.protocols.redis.entry_fields import fitting_record
 from node.protocols.redis.entry_options import parse_xadd

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.delivery.queue.scheduling import budget
+from node.base.work import budget
 from node.log.produce import fan_out_window
 from node.messaging.routing import matching, topology
 from node.messaging.routing.router import ExchangeRouter

@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
+from node.base.work.budget import ITERATION_US, WorkBudget
 from node.delivery.queue.scheduling import key_order
-from node.delivery.queue.scheduling.budget import ITERATION_US, WorkBudget
 from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.deadlines import Deadlines
 from node.delivery.queue.scheduling.priority import PriorityPolicy

@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from cluster import features
-from node.delivery.queue.scheduling import batch_reader, budget, classification, delay
+from node.base.work import budget
+from node.delivery.queue.scheduling import batch_reader, classification, delay
 from node.partition.commands import SetMachineVersion
 from quorumq.v1.records_pb2 import Header, Record
 from tests.tiers import tiered

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
+from node.base.work import budget
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.isolation import SuspectIsolation
-from node.delivery.queue.scheduling import budget
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler

@@ -9,8 +9,8 @@ import pytest
 
 from node.api.auth.quotas import Traffic
 from node.api.auth.shares import UserShares
-from node.api.turns import InputTurns
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import InputTurns
 from node.protocols.connection import request_pools
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.intake import Intake

@@ -10,10 +10,10 @@ from typing import Any
 import grpc
 import pytest
 
-from node.api.turns import InputTurns
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Handler
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import InputTurns
 from node.protocols.grpc.adapter import GrpcAdapter
 from quorumq.channel import Kind, Method
 

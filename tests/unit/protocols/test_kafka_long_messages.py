@@ -6,7 +6,7 @@ from kafka.protocol.consumer import FetchRequest
 from kafka.protocol.metadata import MetadataResponse
 from kafka.protocol.producer import ProduceRequest, ProduceResponse
 
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from node.protocols.kafka.codec import long_body, parse_request
 from node.protocols.kafka.long_messages import ResponseEncoder, count_elements
 from node.protocols.kafka.request_check import STEP_ELEMENTS, MalformedRequest

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from node.api.work import completed
 from node.base.records.batches import batch_of
 from node.base.records.ingest import BatchLimits, ingest
+from node.base.work.steps import completed
 from node.protocols.redis import entry_fields
 from node.protocols.redis.entry_fields import (
     converted_fields,

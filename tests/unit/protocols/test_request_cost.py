@@ -5,8 +5,8 @@ import json
 import pytest
 
 from node.base.records.deaths import parse_deaths
-from node.base.records.steps import completed
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import completed
 from node.protocols.grpc.request_size import check_request
 from node.protocols.http import json_output
 from quorumq import methods

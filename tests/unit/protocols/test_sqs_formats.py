@@ -9,8 +9,8 @@ import pytest
 from botocore.parsers import create_parser
 from botocore.serialize import create_serializer
 
-from node.base.records.steps import completed
 from node.base.rpc.errors import KIND_OF, RequestRefused
+from node.base.work.steps import completed
 from node.protocols.sqs.errors import KINDS, SqsError
 from node.protocols.sqs.exchange import (
     REQUEST_BYTES_MAX,

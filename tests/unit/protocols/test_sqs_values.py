@@ -6,7 +6,7 @@ import uuid
 
 import pytest
 
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from node.protocols.sqs import queue_attributes
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.identifiers import new_uuid

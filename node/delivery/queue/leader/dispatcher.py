@@ -21,10 +21,10 @@ from typing import NamedTuple
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused, RandomSource
 from cluster.interfaces import StorageError
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import TURN_US
 from node.delivery.queue.leader.idle_mark import QueueIdleMark
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import TURN_US
 from node.log.partition_growth.order import GrowthOrder, QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Deliver, Delivered, Stamp

@@ -18,12 +18,12 @@ from cluster.api import NotLeader, RandomSource
 from cluster.interfaces import CorruptEntry, StorageError
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import WorkBudget
 from node.delivery.passing_time import passing_ms
 from node.delivery.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
 from node.delivery.queue.leader.leader_link import LeaderLink
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
-from node.delivery.queue.scheduling.budget import WorkBudget
 from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
+from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import ROW_US
 from node.delivery.queue.scheduling.classification import Classifier
 from node.delivery.queue.scheduling.delay import DelayPolicy
 from node.delivery.queue.scheduling.expiry import ExpiryPolicy

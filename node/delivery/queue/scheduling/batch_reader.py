@@ -13,7 +13,7 @@ from node.base.records.batches import BatchCutter
 from node.base.records.compression import decompressed
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.records.sparse import padded
-from node.delivery.queue.scheduling.budget import (
+from node.base.work.budget import (
     BATCH_US,
     BYTES_PER_US,
     RECORD_US,

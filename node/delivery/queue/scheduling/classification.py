@@ -11,9 +11,9 @@ from node.base.filters.cel import record_filter
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector, compile_selector, compiling_us
 from node.base.records.ingest import FEATURES, SCHEDULED
-from node.base.records.steps import Steps
+from node.base.work.budget import RECORD_US, ROW_US
+from node.base.work.steps import Steps
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
 from node.delivery.queue.scheduling.tenant_fairness import tenants_of

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 
 from cluster import features
+from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.policy import Invalidate
 from node.partition.offset_bits import bits_at, offsets_of
 from node.partition.queues.queue import Queue

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
 
 from node.base.records.delay_header import DELAYED_TTL_MS_MIN
-from node.delivery.queue.scheduling.budget import ROW_US, WorkBudget
+from node.base.work.budget import ROW_US, WorkBudget
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.policy import Invalidate
 from node.partition.queues.queue import Queue

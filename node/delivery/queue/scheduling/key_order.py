@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
 
+from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.policy import EligibilityPolicy, Invalidate
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.queues.queue import Queue

@@ -11,9 +11,9 @@ from zlib import crc32
 from node.base.filters.records import predicate_steps
 from node.base.filters.subjects import matches_subject
 from node.base.records.ingest import FEATURES
+from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import ROW_US
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.ready_bytes import ReadyBytes, UnstableBytes
 from node.delivery.queue.scheduling.ready_rows import ReadyRows

@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import accumulate
 
+from node.base.work.budget import RECORD_US
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import RECORD_US
 from node.partition.offset_bits import run_bits, runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting

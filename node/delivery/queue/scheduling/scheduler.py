@@ -18,11 +18,11 @@ from operator import itemgetter
 from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.records.compression import COMPRESSED
+from node.base.work.budget import BYTES_PER_US, LEASE_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
-from node.delivery.queue.scheduling.budget import BYTES_PER_US, LEASE_US
 from node.delivery.queue.scheduling.classification import needs_classification
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder

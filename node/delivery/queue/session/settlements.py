@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from node.base.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest
-from node.base.records.steps import Steps, completed, in_turns
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.fan_out import ask_all
+from node.base.work.steps import Steps, completed, in_turns
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import without_receipts
 from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
+from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.policy import Invalidate
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.lane import Lane

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector, Values, compile_selector, compiling_us
+from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import ROW_US
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.lane import Head, Lane
 from node.partition.offset_bits import lowest, offsets_of

@@ -18,10 +18,10 @@ from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.budget import ROW_US
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.groups import MessageGroups

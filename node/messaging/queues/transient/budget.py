@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.base.counters import NodeCounters
-from node.delivery.queue.scheduling.budget import WorkBudget
+from node.base.work.budget import WorkBudget
 
 NODE_BYTES_MAX = 128 << 20
 QUEUE_BYTES_MAX = 32 << 20

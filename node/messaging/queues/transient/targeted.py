@@ -9,8 +9,8 @@ from heapq import heappop, heappush, heapreplace
 
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector, compile_selector
+from node.base.work.budget import BYTES_PER_US, WorkBudget
 from node.delivery.push.source import ConsumerOptions, PushReceiver
-from node.delivery.queue.scheduling.budget import BYTES_PER_US, WorkBudget
 from node.delivery.queue.targeting.groups import GROUPS_MAX
 from node.delivery.selectors import closes_group
 from node.messaging.queues.transient.backlog import (

@@ -11,9 +11,10 @@ from typing import Any
 from node.api.destinations.calls import ExclusiveQueue, NamedQueue
 from node.api.queues.consuming import Disposition, SourcedMessage
 from node.api.topics.topology import BYTES_LIMIT
-from node.base.filters.paced_selector import PacedSelector
+from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import WorkPace
 from node.protocols.activemq.destinations.feeds import Feed
 from node.protocols.activemq.destinations.parts import ClientParts
 from quorumq.v1 import admin_pb2 as pb
@@ -87,11 +88,15 @@ async def replicated_messages(
 async def temporary_messages(
     queue: ExclusiveQueue, selector: Selector | None
 ) -> AsyncIterator[SourcedMessage]:
-    paced = None if selector is None else PacedSelector(selector.text)
+    pace = WorkPace()
     async for sourced in queue.browse():
         record, count, _ = sourced
-        if paced is None or await paced.matches(record, count):
+        if selector is None:
             yield sourced
+            continue
+        if selector.selects(values := selector_lookup(record, count)):
+            yield sourced
+        await pace.spend(values.spent_us)
 
 
 class Browser:

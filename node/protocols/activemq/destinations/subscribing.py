@@ -17,9 +17,9 @@ from node.api.destinations.directory import (
     subscriber_of,
 )
 from node.api.queues.consuming import SourcedMessage
-from node.api.work import Steps
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.browsing import (
     Browser,
     has_match,

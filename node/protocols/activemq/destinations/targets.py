@@ -9,8 +9,9 @@ from node.api.auth.permissions import Action, Principal
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi, SendTarget
 from node.api.destinations.directory import DIRECT_SUFFIX, subscriber_of
-from node.api.work import PacedWork, Steps, completed
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedWork
+from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.naming import (

@@ -9,10 +9,10 @@ from functools import partial
 from node.api.destinations.calls import DestinationApi, ExclusiveQueue
 from node.api.queues.consuming import SourcedMessage
 from node.api.queues.named_queues import QueueLocked
-from node.api.work import PacedWork
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedWork
 from node.protocols.activemq.destinations.destination import Destination, parse_destination
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.parts import ClientParts

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 
-from node.api.work import Steps, completed
+from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.message import BodyType, Message
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.encoding import INT

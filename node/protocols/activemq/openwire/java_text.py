@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable
 from typing import AnyStr
 
-from node.api.work import Steps
+from node.base.work.steps import Steps
 
 _NUL = b"\xc0\x80"
 _SURROGATE = re.compile(rb"\xed[\xa0-\xbf]")

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.api.admin.connections.calls import ClientActivity
-from node.api.work import PacedWork
+from node.base.work.runners import PacedWork
 from node.protocols.activemq.openwire.errors import JmsError
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.output import Output

@@ -12,7 +12,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Generic, NamedTuple, TypeVar
 
-from node.api.work import Steps, completed
+from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.openwire import commands as c

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from struct import Struct
 from typing import Any
 
-from node.api.work import Steps, completed
 from node.base.filters.java_values import (
     JavaByte,
     JavaChar,
@@ -15,6 +14,7 @@ from node.base.filters.java_values import (
     JavaShort,
     PropertyValue,
 )
+from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.message import Nested
 from node.protocols.activemq.openwire.encoding import (
     BOOL,

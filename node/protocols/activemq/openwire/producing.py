@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
 
-from node.api.work import NotQuick, Steps
+from node.base.work.runners import NotQuick
+from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.client import Client, SendListener
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import BodyType, Message

@@ -14,8 +14,8 @@ from enum import Enum, auto
 from functools import partial
 
 from node.api.admin.connections.calls import ConsumerState, client_text
-from node.api.work import Steps
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp import handshake

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from enum import StrEnum
 
-from node.api.work import Steps
+from node.base.work.steps import Steps
 
 HEARTBEAT = b"\n"
 # The node keeps the names of receipts, subscriptions, transactions and temporary destinations.

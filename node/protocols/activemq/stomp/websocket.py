@@ -17,7 +17,7 @@ from wsproto.frame_protocol import CloseReason, Opcode
 from wsproto.handshake import H11Handshake
 from wsproto.utilities import RemoteProtocolError
 
-from node.api.work import Steps
+from node.base.work.steps import Steps
 from node.protocols.activemq.stomp.frames import quoted
 from node.protocols.activemq.stomp.origins import OriginPolicy
 from node.protocols.activemq.stomp.parser import FrameParser

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.api.work import Steps, completed
+from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp.connection import StompConnection
 from node.protocols.activemq.stomp.origins import OriginPolicy

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from node.base.filters.cel import FilterError, record_filter, stored_form
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from quorumq.records import HeaderValue, encoded_header
 from quorumq.v1 import records_pb2 as pb
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from node.base.records import batches
 from node.base.records.ingest import FEATURES, BatchLimits, BatchRefused, ingest
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from node.partition.append_runs import run_places
 from node.partition.commands import Reason
 from quorumq.v1 import records_pb2

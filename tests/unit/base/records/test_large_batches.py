@@ -7,7 +7,7 @@ import zstandard
 
 from node.base.records import ingest, runs
 from node.base.records.ingest import BatchLimits, BatchRefused, check_size, ingest_steps, is_costly
-from node.base.records.steps import completed
+from node.base.work.steps import completed
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Header, Record, RecordBatch, RecordList
 from tests.fuzz.protobuf_fields import DELIMITED, encode_field
 

@@ -16,6 +16,7 @@ SLICE_US = 5_000
 TURN_US = 100
 LEASE_US = 60
 BATCH_US = 15
+STORED_BATCH_US = 60  # to read an index row and its log entry
 ROW_US = 5
 RECORD_US = 1
 BYTES_PER_US = 500

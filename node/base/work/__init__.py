@@ -1,0 +1,1 @@
+"""Spreads long work over several iterations of the event loop."""

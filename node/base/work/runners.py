@@ -1,0 +1,133 @@
+"""Decides when long work continues.
+
+`PacedWork` runs steps by their estimated cost, and `InputTurns` by their measured time. Each shares
+one budget among all callers. `WorkPace` is for a coroutine, which cannot be written as steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from node.base.work.budget import WorkBudget
+from node.base.work.steps import Steps, reporting
+
+T = TypeVar("T")
+
+# Work up to this cost is done at once. The lower bound applies while the budget is exhausted, so
+# that ordinary messages never wait for costly ones.
+_QUICK_US, _QUICK_WHEN_EXHAUSTED_US = 500, 50
+# Longer work is charged this many times, which leaves it 2 ms of an iteration. Another client's
+# publish takes about ten iterations, and waits for the routing work of each.
+_WEIGHT = 5
+# Charging schedules a callback, so cheap turns are added up first.
+_CHARGED_S_MIN = 0.002
+_PACE_US = 4_000
+BACKGROUND_PAUSE_S = 0.003  # This leaves almost half of the time to requests.
+
+
+class NotQuick(Exception):
+    """The work has to wait for the budget."""
+
+
+class PacedWork:
+    """Lets pieces of work take turns, over as many iterations of the event loop as they need."""
+
+    def __init__(self, budget: WorkBudget) -> None:
+        self._budget = budget
+
+    def quickly(self, steps: Steps[T]) -> T:
+        """Returns the result of cheap work. Otherwise abandons it and raises NotQuick."""
+        allowed_us = _QUICK_WHEN_EXHAUSTED_US if self._budget.is_exhausted else _QUICK_US
+        spent_us = 0
+        try:
+            while spent_us <= allowed_us:
+                spent_us += next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            is_ordinary = spent_us <= _QUICK_WHEN_EXHAUSTED_US
+            self._budget.spend(spent_us if is_ordinary else spent_us * _WEIGHT)
+        raise NotQuick
+
+    def start(self, steps: Iterator[int]) -> None:
+        """Runs at least the first step now, and the others as the budget allows."""
+        budget = self._budget
+        for cost_us in steps:
+            budget.spend(cost_us * _WEIGHT)
+            if budget.is_exhausted:
+                budget.defer(lambda: self.start(steps))
+                return
+
+    async def run(self, steps: Steps[T]) -> T:
+        """Returns the result of the work, which ends if the caller is cancelled."""
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self.start(reporting(steps, result))
+        return await result
+
+
+class InputTurns(WorkBudget):
+    """Bounds the time that the input of all connections takes in one iteration of the event loop.
+
+    The time is measured, not estimated. Without a clock, as in simulations, nothing has to wait.
+    """
+
+    def __init__(self, clock: Callable[[], float] = float) -> None:
+        super().__init__()
+        self._clock = clock
+        self._uncharged_s = 0.0
+        self._unfinished: deque[Steps[None]] = deque()
+
+    def run(self, work: Callable[[], T]) -> T:
+        began = self._clock()
+        try:
+            return work()
+        finally:
+            self._uncharged_s += self._clock() - began
+            if self._uncharged_s >= _CHARGED_S_MIN:
+                self.spend(int(self._uncharged_s * 1e6))
+                self._uncharged_s = 0.0
+
+    def start(self, steps: Steps[None]) -> None:
+        """Runs the first step in its turn. Longer work then waits for all earlier such work, so
+        that only one piece of it holds expanded memory. The steps must not raise."""
+        if self.is_exhausted:
+            self.defer(lambda: self.start(steps))
+        elif self._step(steps):
+            self._unfinished.append(steps)
+            if len(self._unfinished) == 1:
+                self._continue()
+
+    async def finish(self, steps: Steps[T]) -> T:
+        """Returns the result of the work, which ends if the caller is cancelled."""
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self.start(reporting(steps, result))
+        return await result
+
+    def _step(self, steps: Steps[None]) -> bool:
+        return self.run(lambda: next(steps, None)) is not None
+
+    def _continue(self) -> None:
+        while self._unfinished:
+            if self.is_exhausted:
+                self.defer(self._continue)
+                return
+            if not self._step(self._unfinished[0]):
+                self._unfinished.popleft()
+
+
+class WorkPace:
+    """Suspends its caller for `pause_s` after every few milliseconds of estimated work."""
+
+    def __init__(self, pause_s: float = 0) -> None:
+        self._pause_s = pause_s
+        self._spent_us = 0
+
+    async def spend(self, cost_us: int) -> None:
+        self._spent_us += cost_us
+        if self._spent_us >= _PACE_US:
+            self._spent_us = 0
+            await asyncio.sleep(self._pause_s)
