@@ -32,7 +32,7 @@ _PORTS_FILE = "ports"
 
 
 class LocalCluster:
-    """Node ids are 1, 2, 3, ... `settings` are those of node/base/config.py for all nodes. Without
+    """Node ids are 1, 2, 3, ... `settings` are those of node/base/config for all nodes. Without
     `base_dir` everything is in a temporary folder that is deleted at the end; a folder that is
     given is kept. Not safe for use from several tasks at once.
 

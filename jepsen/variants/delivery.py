@@ -6,7 +6,6 @@ from jepsen.variants import Change, Variant
 
 _OFTEN = "--set=checkpoint_entries_max=200"  # a run is short
 _TURNS, _QUEUES = "node/partition/queues/turn_applier.py", "node/partition/queues/registry.py"
-_MACHINE = "node/partition/machine.py"
 
 DELIVERY = (
     Variant(
@@ -15,7 +14,7 @@ DELIVERY = (
         (_OFTEN, "--nemesis=kill:one"),
         (
             Change(
-                _MACHINE,
+                "node/partition/partition.py",
                 "            segments += table.freeze()\n",
                 "            segments += [] if table is self.producers else table.freeze()\n",
             ),
@@ -39,9 +38,9 @@ DELIVERY = (
         ("--workload=compare-and-append", "--nemesis=kill:one"),
         (
             Change(
-                _MACHINE,
-                "if expected is not None and expected != self.next_offset:",
-                "if expected is not None and expected > self.next_offset:",
+                "node/partition/appending.py",
+                "if expected is not None and expected != machine.next_offset:",
+                "if expected is not None and expected > machine.next_offset:",
             ),
         ),
     ),

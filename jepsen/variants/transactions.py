@@ -65,8 +65,8 @@ TRANSACTIONS = (
         (_BANK, "--client=confluent-kafka", "--nemesis=kill:one"),
         (
             Change(
-                "node/partition/machine.py",
-                "            self._remove_records(ended)\n",
+                "node/partition/transaction_steps.py",
+                "            _remove_records(machine, ended)\n",
                 "            pass\n",
             ),
         ),

@@ -7,29 +7,16 @@ the queues and the positions, and is checkpointed with them.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
 from node.partition.commands import CommandRefused, PositionCommit, Reason
-from node.partition.positions import Positions
+from node.partition.partition import Partition
 from node.partition.queues import prepared_acks
-from node.partition.queues.registry import Queues
 from node.partition.queues.turn import QueueAcks
 from node.partition.redis_groups import staged
 
 
-class Participant(Protocol):
-    """Describes the parts of a PartitionMachine that are needed here."""
-
-    queues: Queues
-    positions: Positions
-    first_offset: int
-    next_offset: int
-    log_time_ms: int
-    wall_time_ms: int
-
-
 def check_inputs(
-    machine: Participant,
+    machine: Partition,
     transaction: int,
     acks: Sequence[QueueAcks],
     positions: Sequence[PositionCommit],
@@ -49,7 +36,7 @@ def check_inputs(
 
 
 def prepare_inputs(
-    machine: Participant,
+    machine: Partition,
     transaction: int,
     acks: Sequence[QueueAcks],
     positions: Sequence[PositionCommit],
@@ -66,7 +53,7 @@ def prepare_inputs(
         )
 
 
-def end_inputs(machine: Participant, transaction: int, *, is_committed: bool) -> None:
+def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> None:
     """Applies the outcome to whatever the transaction has prepared here."""
     for queue in machine.queues:
         staged.end(queue, transaction, is_committed=is_committed)

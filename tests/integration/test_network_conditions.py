@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from node.base import startup
-from node.base.config_values import port_of
+from node.base.config.values import port_of
 from node.local_cluster import LocalCluster
 from quorumq import connect, methods
 from quorumq.channel import CallFailed

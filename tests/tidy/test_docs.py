@@ -20,7 +20,7 @@ import pytest
 
 from node.api.admin.limits import QUEUE_LIMITS
 from node.base import config, startup
-from node.base.config_values import parse_bytes
+from node.base.config.values import parse_bytes
 from node.cli.framework import failures
 from node.cli.root import COMMANDS, cli
 from quorumq.v1 import admin_pb2

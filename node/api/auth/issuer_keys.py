@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from node.api.auth.options import OidcOptions
-from node.base.config import is_protected_url
+from node.base.config.checks import is_protected_url
 from quorumq import __version__
 
 DOWNLOAD_ERRORS = (OSError, ValueError, http.client.HTTPException, RecursionError)

@@ -16,6 +16,7 @@ from node.partition.machine import PartitionMachine
 from node.partition.positions import Positions
 from node.partition.producers import Producers
 from node.partition.queues.rows import Waiting
+from node.partition.transaction_steps import abort_transactions
 from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
@@ -54,7 +55,7 @@ class Translation:
             for row_id, row in list(queue.prepared.items()):
                 queue.prepared.remove(row_id, row, row.bits)
                 queue.waiting.add(Waiting(row.base_offset, row.bits, row.history, 0))
-        machine.abort_transactions()
+        abort_transactions(machine)
 
     def translate_state(self, machine: PartitionMachine) -> bytes:
         """Returns the state for FinishImport. The machine cannot be used afterwards."""

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import click
 from google.protobuf.message import Message
 
-from node.base.config_values import ValueRefused, parse_bytes, parse_duration_ms, parse_number
+from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms, parse_number
 from node.cli.framework.output import enum_name
 from node.cli.framework.session import parse_pairs
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from node.base.config_values import ValueRefused, parse_bytes, parse_duration_ms
+from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms
 
 
 class FiniteRange(click.FloatRange):

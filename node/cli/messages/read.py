@@ -9,7 +9,7 @@ from datetime import datetime
 
 import click
 
-from node.base.config_values import ValueRefused, parse_duration_ms
+from node.base.config.values import ValueRefused, parse_duration_ms
 from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.jms_bodies import readable_value

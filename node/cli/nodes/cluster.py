@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from node.base.config_values import ValueRefused, parse_endpoint
+from node.base.config.values import ValueRefused, parse_endpoint
 from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
 from node.partition.queues.rows import History, Waiting
@@ -9,7 +10,6 @@ from node.partition.queues.turn import QueueTurn
 from node.partition.redis_groups.chunk import Pending
 from node.partition.redis_groups.consumers import Consumer
 from node.partition.redis_groups.group import StreamGroup
-from node.partition.redis_streams.partition import Partition
 from node.v1 import pending_pb2 as pb
 
 DELIVERIES_MAX = (1 << 63) - 1  # XNACK FATAL sets this count, and it stays.

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
 from node.partition.offset_bits import bits_at, run_bits
+from node.partition.partition import Partition
 from node.partition.redis_groups import claims, references
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS
 from node.partition.redis_groups.context import StepContext
@@ -13,7 +14,6 @@ from node.partition.redis_groups.group import StreamGroup
 from node.partition.redis_groups.ids import id_of, ids_of
 from node.partition.redis_groups.reads import NewEntries, read_history
 from node.partition.redis_streams.ids import Deletion
-from node.partition.redis_streams.partition import Partition
 from node.partition.redis_streams.removal import delete_entries
 from node.v1 import pending_pb2 as pb
 

@@ -8,7 +8,7 @@ from functools import cached_property, partial
 
 from cluster import features
 from node.partition.commands import Append
-from node.partition.redis_streams.partition import Partition
+from node.partition.partition import Partition
 from node.partition.transactions import Key, OpenTransaction
 
 

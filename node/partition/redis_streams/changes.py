@@ -16,6 +16,7 @@ from node.partition.commands import (
     Reply,
 )
 from node.partition.offset_bits import bits_at
+from node.partition.partition import Partition
 from node.partition.redis_groups.references import needed_from
 from node.partition.redis_streams.aborts import (
     OtherTransactions,
@@ -37,7 +38,6 @@ from node.partition.redis_streams.ids import (
     unpack_id,
     unpack_ids,
 )
-from node.partition.redis_streams.partition import Partition
 from node.partition.redis_streams.removal import delete_entries
 from node.partition.redis_streams.table import LatestChange
 from node.partition.redis_streams.trims import Trimmer

@@ -9,12 +9,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 
+from node.partition import trimming
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
 from node.partition.offset_bits import lowest, offsets_of, runs
+from node.partition.partition import Partition
 from node.partition.redis_groups import references
 from node.partition.redis_streams.ids import BLOCK_OFFSETS, Deletion, RefPolicy
-from node.partition.redis_streams.partition import Partition
 
 Range = tuple[int, int]
 
@@ -102,7 +103,7 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range]) -> tuple[Effect, 
         prefix_end = max(prefix_end, machine.live_offset(end))
     effects: tuple[Effect, ...] = ()
     if prefix_end > machine.live_offset(0):
-        _, effects = machine.trim(Trim(UNSTAMPED, prefix_end, is_purge=True))
+        _, effects = trimming.trim(machine, Trim(UNSTAMPED, prefix_end, is_purge=True))
     if not (deleted := list(removable_runs(machine, ranges))):
         return effects
     # The index has the exact sizes, but the machine cannot read it.

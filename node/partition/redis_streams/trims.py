@@ -6,10 +6,10 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from node.partition.commands import Effect
+from node.partition.partition import Partition
 from node.partition.redis_groups import references
 from node.partition.redis_streams import removal
 from node.partition.redis_streams.ids import RefPolicy, unpack_id
-from node.partition.redis_streams.partition import Partition
 from node.v1.entries_pb2 import EntryChange, EntryTrim
 
 

@@ -17,6 +17,7 @@ from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import bits_at, run_bits, runs
 from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
+from node.partition.transaction_steps import abort_transactions
 from node.store.replica import codec
 from node.store.replica.store import index_row
 from node.store.salvage.replica import StoredReplica
@@ -160,7 +161,7 @@ def _remove_lost_records(
 ) -> None:
     ranges = sorted((*_unindexed(machine, index), *_unreadable(stored, machine, index)))
     if ranges and ranges[-1][1] > machine.stable_offset:
-        machine.abort_transactions()  # Only stable records can be removed.
+        abort_transactions(machine)  # Only stable records can be removed.
     for first, end in removable_runs(machine, ranges):
         if loss.lost_offsets and loss.lost_offsets[-1][1] == first:
             first, _ = loss.lost_offsets.pop()

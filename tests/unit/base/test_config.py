@@ -9,7 +9,7 @@ import pytest
 from cluster.api import HostOptions, RaftOptions
 from node.base import config
 from node.base.config import ConfigError, NodeConfig, load
-from node.base.config_values import ValueRefused, parse_bytes, parse_endpoint, parse_peers
+from node.base.config.values import ValueRefused, parse_bytes, parse_endpoint, parse_peers
 from node.base.startup import DataFolderUnusable
 from node.server import node as server
 from node.store.storage.folder import DataFolder

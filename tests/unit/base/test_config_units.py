@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.base.config_values import ValueRefused, parse_bytes, parse_duration_ms
+from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.base.config_values import parse_duration_ms
+from node.base.config.values import parse_duration_ms
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.readable_names import readable
 from node.cli.framework.given_names import acl_pattern, subscription_candidates, topic_candidates

@@ -7,8 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.partition.commands import Append, Appended, Command, CommandRefused, RecordsAppended
-from node.partition.machine import Outcome, PartitionMachine
+from node.partition.commands import (
+    Append,
+    Appended,
+    Command,
+    CommandRefused,
+    Outcome,
+    RecordsAppended,
+)
+from node.partition.machine import PartitionMachine
 from node.store.replica import codec
 from tests.unit.partition_model import COMMANDS, PartitionModel
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from node.base.config_values import port_of
+from node.base.config.values import port_of
 from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.rabbitmq.call import ManagementCall, document, node_name

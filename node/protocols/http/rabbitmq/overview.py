@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from node.api.auth.permissions import Action, Permission
 from node.api.context import DEFAULT_NAMESPACE
-from node.base.config_values import port_of
+from node.base.config.values import port_of
 from node.protocols.amqp.arguments import DECLARABLE_TYPES
 from node.protocols.amqp.handshake import PRODUCT, RABBITMQ_VERSION
 from node.protocols.amqp.vhosts import namespace_of, vhost_of

@@ -1,30 +1,18 @@
-"""What a node can be told: one table, four sources.
+"""Declares every setting of a node, with its parser, default and description.
 
-    flags  >  environment QUORUMQ_*  >  TOML file (--config)  >  defaults
-
-The fields of NodeConfig are the table: each one has its meaning, unit and default here, its flag
-(`--data-dir`), its variable (`QUORUMQ_DATA_DIR`) and its key in the file (`data_dir`) follow from
-the name, and docs/reference/configuration.md is generated from it. A contradiction is a
-ConfigError: one line that names the setting and where its value came from.
-
-Unknown keys of the file are refused, for they are typing errors. Unknown variables are not:
-orchestrators put their own there (QUORUMQ_SERVICE_HOST), and clients read QUORUMQ_SERVERS.
+The flag (`--data-dir`), the variable (`QUORUMQ_DATA_DIR`) and the key in the file (`data_dir`)
+follow from the field's name. docs/reference/configuration.md is generated from these fields.
 """
 
 from __future__ import annotations
 
-import codecs
-import contextlib
-import os
 import re
-import tomllib
 from collections.abc import Callable, Mapping
-from dataclasses import Field, dataclass, field, fields, replace
+from dataclasses import Field, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
-from cluster.worker_address import WORKER_ID_STEP, worker_endpoint
-from node.base.config_values import (
+from node.base.config.values import (
     ValueRefused,
     parse_bytes,
     parse_duration_ms,
@@ -37,7 +25,6 @@ from node.base.config_values import (
     parse_path,
     parse_peers,
     parse_text,
-    port_of,
     show,
 )
 from node.base.cpus import usable_cpus
@@ -45,8 +32,6 @@ from node.base.cpus import usable_cpus
 ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
 TLS_MODES = ("allowed", "preferred", "required")
-# In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
-FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp", "redis", "openwire", "stomp")
 ACTIVEMQ_LISTENERS = ("openwire", "stomp", "stomp_websocket")
 # The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
 PROTOCOLS = ("sqs", "kafka", "amqp", "redis", *ACTIVEMQ_LISTENERS)
@@ -57,14 +42,11 @@ LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
 NODE_ID_MAX = (1 << 31) - 1
 WORKERS_MAX = 32
-WORKERS_DIRECTORY = "workers"
-_PORT_RANGES = ("kafka_listen", "kafka_advertise", "worker_listen", "worker_advertise")
-_PORT_MAX = 65_535
-_NO_PATH = Path()
+NO_PATH = Path()
 
 
 class ConfigError(Exception):
-    """One line for the person who started the node. `setting` is the field's name."""
+    """Reports an invalid configuration in one line. `setting` is the field's name."""
 
     def __init__(self, setting: str, problem: str, source: str = "") -> None:
         where = f" ({source})" if source else ""
@@ -73,7 +55,7 @@ class ConfigError(Exception):
 
 
 def _setting(default: Any, parse: Callable[[object], Any], meaning: str, *, shown: str = "") -> Any:
-    """One row of the table. `shown`: the default as the table words it, if not by its value."""
+    """Declares a setting. `shown` describes the default if its value would not."""
     metadata = {"parse": parse, "meaning": meaning, "shown": shown}
     if default == {}:
         return field(default_factory=dict, metadata=metadata)
@@ -144,11 +126,10 @@ def _parse_region(value: object) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeConfig:
-    """Checked and complete: raises ConfigError when its values contradict each other. Endpoints
-    are `host:port`. `peers` holds this node too."""
+class Settings:
+    """Holds unchecked values. Endpoints are `host:port`, and `peers` includes this node."""
 
-    # --- who it is
+    # --- identity
     node_id: int = _setting(
         0,
         parse_number(1),
@@ -156,7 +137,7 @@ class NodeConfig:
         shown="required",
     )
     data_dir: Path = _setting(  # noqa: RUF009
-        _NO_PATH, parse_path, "Directory for the node's data.", shown="required"
+        NO_PATH, parse_path, "Directory for the node's data.", shown="required"
     )
     zone: str = _text(
         "", "Failure domain, such as a rack. Replicas are spread across zones.", shown="none"
@@ -591,45 +572,6 @@ class NodeConfig:
         2, "Maximum concurrent checkpoint transfers to and from this node. Further transfers wait."
     )
 
-    def __post_init__(self) -> None:
-        set_field = object.__setattr__  # the idiom for derived fields of a frozen class
-        if not self.peer_advertise:
-            set_field(self, "peer_advertise", self.peers.get(self.node_id, self.peer_listen))
-        if not self.peers:
-            set_field(self, "peers", {self.node_id: self.peer_advertise})
-        if not self.advertise:
-            set_field(self, "advertise", self.listen)
-        if self.tls_cert_file and not self.tls_mode:
-            set_field(self, "tls_mode", "required")
-        for name in (*PROTOCOLS, "worker"):
-            host, _, port = getattr(self, f"{name}_listen").rpartition(":")
-            if port and not getattr(self, f"{name}_advertise"):
-                host = self.advertise.rpartition(":")[0] if host in WILDCARD_HOSTS else host
-                set_field(self, f"{name}_advertise", f"{host}:{port}")
-        check(self)
-
-    @property
-    def machine_id(self) -> int:
-        """Returns the node id that users and certificates know, which all workers share."""
-        return self.node_id - self.worker * WORKER_ID_STEP
-
-    def for_worker(self, worker: int) -> NodeConfig:
-        """Returns the configuration of one of this node's workers. Raises ConfigError."""
-        if not worker:
-            return self
-        member_id = self.node_id + worker * WORKER_ID_STEP
-        endpoint = worker_endpoint(self.peer_advertise, worker)
-        ports: dict[str, Any] = {name: _port_after(self, name, worker) for name in _PORT_RANGES}
-        return replace(
-            self,
-            worker=worker,
-            node_id=member_id,
-            data_dir=self.data_dir / WORKERS_DIRECTORY / str(worker),
-            peer_advertise=endpoint,
-            peers={self.node_id: self.peer_advertise, member_id: endpoint},
-            **ports,
-        )
-
     @property
     def protocol_endpoints(self) -> dict[str, str]:
         """Returns the advertised address of each enabled protocol, by name."""
@@ -637,40 +579,12 @@ class NodeConfig:
         return {name: getattr(self, f"{name}_advertise") for name in enabled}
 
 
-SETTINGS: tuple[Field[Any], ...] = tuple(one for one in fields(NodeConfig) if one.metadata)
-
-
-def _port_after(config: NodeConfig, name: str, worker: int) -> str:
-    """Returns a worker's own address in the range of ports that starts at the setting `name`."""
-    endpoint: str = getattr(config, name)
-    if not endpoint:
-        return ""
-    if (port := port_of(endpoint) + worker) > _PORT_MAX:
-        raise ConfigError(name, f"worker {worker} would need port {port}")
-    return f"{endpoint.rpartition(':')[0]}:{port}"
+SETTINGS: tuple[Field[Any], ...] = tuple(one for one in fields(Settings) if one.metadata)
 
 
 def default_of(name: str) -> Any:
-    """For the part of a node that the setting is for: it need not be told when it runs alone."""
+    """Returns a setting's default, for components that are built without a NodeConfig."""
     return next(setting.default for setting in SETTINGS if setting.name == name)
-
-
-def load(
-    flags: Mapping[str, object] | None = None,
-    environment: Mapping[str, str] = os.environ,
-    file: Path | None = None,
-) -> NodeConfig:
-    """`flags`: by field name, None = not given. Raises ConfigError."""
-    values: dict[str, Any] = {}
-    for source, given in (
-        (str(file), _read_file(file) if file else {}),
-        ("environment", _from_environment(environment)),
-        ("flag", {name: value for name, value in (flags or {}).items() if value is not None}),
-    ):
-        for setting in SETTINGS:
-            if setting.name in given:
-                values[setting.name] = _parse(setting, given[setting.name], source)
-    return NodeConfig(**values)
 
 
 def flag_of(name: str) -> str:
@@ -682,222 +596,12 @@ def variable_of(name: str) -> str:
 
 
 def shown_default(setting: Field[Any]) -> str:
-    """As the table words it."""
+    """Returns the default as the manual and `--help` show it."""
     return setting.metadata["shown"] or show(setting.default, setting.name)
 
 
-def _parse(setting: Field[Any], value: object, source: str) -> Any:
-    where = {"flag": flag_of(setting.name), "environment": variable_of(setting.name)}
-    try:
-        return setting.metadata["parse"](value)
-    except ValueRefused as error:
-        raise ConfigError(setting.name, str(error), where.get(source, source)) from error
-
-
-def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
-    """A variable that is set to nothing counts as not set."""
-    named = {setting.name: environment.get(variable_of(setting.name)) for setting in SETTINGS}
-    return {name: value for name, value in named.items() if value}
-
-
-def _decode(data: bytes) -> str:
-    """Decodes UTF-8, or UTF-16 with a byte order mark, and normalizes line endings."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    if not is_utf16 and (nul := data.find(0)) >= 0:  # probably UTF-16 without a mark
-        raise UnicodeDecodeError("utf-8", data, nul, nul + 1, "NUL byte")
-    text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def _read_file(path: Path) -> Mapping[str, object]:
-    try:
-        content = tomllib.loads(_decode(path.read_bytes()))
-    except OSError as error:
-        raise ConfigError("config", f"cannot read {path}: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        problem = f"line {line} is not valid {error.encoding.upper()}; save the file as UTF-8"
-        raise ConfigError("config", f"{path} is not TOML: {problem}") from error
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError("config", f"{path} is not TOML: {error}") from error
-    content = _flatten(content, path)
-    known = [setting.name for setting in SETTINGS]
-    unknown = [key for key in content if key not in known]
-    if unknown:
-        raise ConfigError(unknown[0], "there is no such setting", str(path))
-    return content
-
-
-def _flatten(content: Mapping[str, object], path: Path) -> dict[str, object]:
-    """Replaces each of FILE_TABLES by the settings that it contains."""
-    settings = {key: value for key, value in content.items() if key not in FILE_TABLES}
-    for name in FILE_TABLES:
-        entries = content.get(name, {})
-        if not isinstance(entries, dict):
-            raise ConfigError(name, f"must be a table, written [{name}]", str(path))
-        for key, value in entries.items():
-            if any(setting.name == key for setting in SETTINGS):
-                problem = f"must be written above the first table, not in [{name}]"
-                raise ConfigError(key, problem, str(path))
-            if f"{name}_{key}" in settings:
-                raise ConfigError(f"{name}_{key}", f"is also set in [{name}]", str(path))
-            settings[f"{name}_{key}"] = value
-    return settings
-
-
-def check(config: NodeConfig) -> None:
-    """Raises ConfigError for values that are fine alone and not together."""
-    if not config.node_id:
-        raise _missing("node_id")
-    if config.node_id > NODE_ID_MAX:
-        raise ConfigError("node_id", f"{config.node_id} is above {NODE_ID_MAX}")
-    if config.data_dir == _NO_PATH:
-        raise _missing("data_dir")
-    with contextlib.suppress(OSError):  # what may not be looked at is told when it is opened
-        if config.data_dir.exists() and not config.data_dir.is_dir():
-            raise ConfigError("data_dir", f"{config.data_dir} is not a folder")
-    _check_choice("log_format", config.log_format, LOG_FORMATS)
-    _check_choice("log_level", config.log_level, LOG_LEVELS)
-    _check_choice("trusted_proxy_header", config.trusted_proxy_header, PROXY_HEADERS)
-    for listener in config.proxy_protocol_listeners:
-        _check_choice("proxy_protocol_listeners", listener, CLIENT_LISTENERS)
-    for namespace in config.redis_databases:
-        if not re.fullmatch(r"[A-Za-z0-9._-]{1,200}", namespace):
-            raise ConfigError("redis_databases", f"{namespace!r} is not a namespace")
-    _check_network(config)
-    _check_peers(config)
-    _check_sizes(config)
-    _check_tls(config)
-    _check_auth(config)
-    _check_workers(config)
-
-
-def _missing(name: str) -> ConfigError:
-    return ConfigError(name, f"is not set: give {flag_of(name)}, {variable_of(name)} or a file")
-
-
-def _check_choice(name: str, value: str, choices: tuple[str, ...]) -> None:
-    if value not in choices:
-        raise ConfigError(name, f"{value!r} is none of {', '.join(choices)}")
-
-
-def _check_network(config: NodeConfig) -> None:
-    for name in ("listen", "peer_listen"):
-        if not getattr(config, name):
-            raise ConfigError(name, "is empty")
-    listening: dict[tuple[str, int], str] = {}
-    protocols = (f"{name}_listen" for name in (*PROTOCOLS, "worker"))
-    for name in ("listen", "peer_listen", "metrics_listen", "http_listen", *protocols):
-        endpoint = getattr(config, name)
-        if not endpoint:
-            continue
-        host, port = endpoint.rsplit(":", 1)[0], port_of(endpoint)
-        for (other_host, other_port), other in listening.items():
-            overlap = host == other_host or host in WILDCARD_HOSTS or other_host in WILDCARD_HOSTS
-            if port == other_port and overlap:
-                raise ConfigError(name, f"{endpoint} is the same port as {other}")
-        listening[host, port] = name
-    for name in (
-        "advertise",
-        "peer_advertise",
-        *(f"{p}_advertise" for p in config.protocol_endpoints),
-        *(("worker_advertise",) if config.worker_listen else ()),
-    ):
-        host = getattr(config, name).rsplit(":", 1)[0]
-        if host in WILDCARD_HOSTS:
-            raise ConfigError(
-                name, f"{getattr(config, name)} is no address that others can reach: set {name}"
-            )
-
-
-def _check_peers(config: NodeConfig) -> None:
-    if config.node_id not in config.peers:
-        raise ConfigError("peers", f"this node, {config.node_id}, is not among them")
-    own = config.peers[config.node_id]
-    if own != config.peer_advertise:
-        raise ConfigError(
-            "peer_advertise", f"{config.peer_advertise} is not {own}, its entry in peers"
-        )
-    seen: dict[str, int] = {}
-    for node_id, endpoint in config.peers.items():
-        if endpoint in seen:
-            raise ConfigError("peers", f"nodes {seen[endpoint]} and {node_id} are both {endpoint}")
-        if endpoint.rsplit(":", 1)[0] in WILDCARD_HOSTS:
-            raise ConfigError("peers", f"{endpoint} of node {node_id} is no address to reach")
-        seen[endpoint] = node_id
-    if config.advertise == config.peer_advertise:
-        raise ConfigError("advertise", f"{config.advertise} is the same as peer_advertise")
-
-
-def _check_workers(config: NodeConfig) -> None:
-    if config.worker:
-        return
-    if config.workers > 1 and config.node_id >= WORKER_ID_STEP:
-        raise ConfigError("workers", f"more than one needs a node_id below {WORKER_ID_STEP}")
-    for worker in range(1, config.workers):
-        try:
-            config.for_worker(worker)
-        except ConfigError as error:
-            problem = f"worker {worker} adds {worker} to kafka_listen and worker_listen: {error}"
-            raise ConfigError("workers", problem) from None
-    if config.kafka_listen and config.worker_listen:
-        distance = abs(port_of(config.kafka_listen) - port_of(config.worker_listen))
-        if distance < config.workers:
-            raise ConfigError("worker_listen", "its ports overlap those of kafka_listen")
-
-
-def _check_sizes(config: NodeConfig) -> None:
-    low, high = config.connection_inflight_bytes_max, config.inflight_bytes_max
-    if low > high:
-        raise ConfigError(
-            "connection_inflight_bytes_max", f"{low} is above inflight_bytes_max, {high}"
-        )
-    if config.heartbeat_ticks * 2 > config.election_ticks:
-        raise ConfigError(
-            "heartbeat_ticks",
-            f"{config.heartbeat_ticks} is more than half of election_ticks,"
-            f" {config.election_ticks}: one late heartbeat would end a leadership",
-        )
-
-
-def _check_tls(config: NodeConfig) -> None:
-    files = ("tls_cert_file", "tls_key_file", "tls_ca_file")
-    given = [name for name in (*files, "tls_mode") if getattr(config, name)]
-    if config.tls_mode:
-        _check_choice("tls_mode", config.tls_mode, TLS_MODES)
-    for name in files:
-        if given and name not in given:
-            raise ConfigError(name, f"is required with {given[0]}")
-
-
-def _check_auth(config: NodeConfig) -> None:
-    _check_choice("auth_mode", config.auth_mode, AUTH_MODES)
-    for name in ("http_allowed_hosts", "stomp_websocket_origins"):
-        if "*" in getattr(config, name) and config.auth_mode != "required":
-            problem = "* needs auth_mode=required; otherwise any web page could use this node"
-            raise ConfigError(name, problem)
-    required = ("oidc_issuer", "oidc_audience")
-    oidc = (*required, "oidc_jwks_url", "oidc_ca_file", "oidc_credentials_file")
-    given = [name for name in oidc if getattr(config, name)]
-    if not given:
-        return
-    for name in required:
-        if name not in given:
-            raise ConfigError(name, f"is required with {given[0]}")
-    if not config.oidc_jwks_url:
-        if not is_protected_url(f"{config.oidc_issuer}/"):
-            raise ConfigError("oidc_jwks_url", "is required unless oidc_issuer is an https:// URL")
-    elif not (config.oidc_jwks_url.startswith("file://") or is_protected_url(config.oidc_jwks_url)):
-        raise ConfigError("oidc_jwks_url", "must be https://, file://, or http:// on loopback")
-
-
-def is_protected_url(url: str) -> bool:
-    """Returns whether nobody on the network can change what is fetched from the URL."""
-    return bool(re.match(r"https://|http://(localhost|127\.[\d.]+|\[::1\])(:\d+)?/", url))
-
-
 def table() -> str:
-    """The configuration table of docs/reference/configuration.md, Markdown."""
+    """Returns the Markdown table of docs/reference/configuration.md."""
     lines = ["| setting | default | meaning |", "|---|---|---|"]
     for setting in SETTINGS:
         default = setting.metadata["shown"] or f"`{shown_default(setting)}`"

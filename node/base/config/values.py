@@ -1,4 +1,4 @@
-"""How one value of the configuration is written, in a flag, a variable or the file."""
+"""Parses the value of one setting, as written in a flag, a variable or the file."""
 
 from __future__ import annotations
 

@@ -1,0 +1,131 @@
+"""Builds the checked configuration of a node and of each of its workers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from cluster.worker_address import WORKER_ID_STEP, worker_endpoint
+from node.base.config.checks import check
+from node.base.config.settings import (
+    ACTIVEMQ_LISTENERS,
+    NODE_ID_MAX,
+    PROTOCOLS,
+    SETTINGS,
+    WILDCARD_HOSTS,
+    WORKERS_MAX,
+    ConfigError,
+    Settings,
+    default_of,
+    flag_of,
+    shown_default,
+    table,
+    variable_of,
+)
+from node.base.config.sources import read_settings
+from node.base.config.values import port_of
+
+__all__ = [
+    "ACTIVEMQ_LISTENERS",
+    "NODE_ID_MAX",
+    "PROTOCOLS",
+    "SETTINGS",
+    "WORKERS_DIRECTORY",
+    "WORKERS_MAX",
+    "ConfigError",
+    "NodeConfig",
+    "default_of",
+    "flag_of",
+    "load",
+    "shown_default",
+    "table",
+    "variable_of",
+]
+
+WORKERS_DIRECTORY = "workers"
+_PORT_RANGES = ("kafka_listen", "kafka_advertise", "worker_listen", "worker_advertise")
+_PORT_MAX = 65_535
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeConfig(Settings):
+    """Fills in the derived defaults. Raises ConfigError if settings contradict each other."""
+
+    def __post_init__(self) -> None:
+        set_field = object.__setattr__  # the idiom for derived fields of a frozen class
+        if not self.peer_advertise:
+            set_field(self, "peer_advertise", self.peers.get(self.node_id, self.peer_listen))
+        if not self.peers:
+            set_field(self, "peers", {self.node_id: self.peer_advertise})
+        if not self.advertise:
+            set_field(self, "advertise", self.listen)
+        if self.tls_cert_file and not self.tls_mode:
+            set_field(self, "tls_mode", "required")
+        for name in (*PROTOCOLS, "worker"):
+            host, _, port = getattr(self, f"{name}_listen").rpartition(":")
+            if port and not getattr(self, f"{name}_advertise"):
+                host = self.advertise.rpartition(":")[0] if host in WILDCARD_HOSTS else host
+                set_field(self, f"{name}_advertise", f"{host}:{port}")
+        check(self)
+        _check_workers(self)
+
+    @property
+    def machine_id(self) -> int:
+        """Returns the node id that users and certificates know, which all workers share."""
+        return self.node_id - self.worker * WORKER_ID_STEP
+
+    def for_worker(self, worker: int) -> NodeConfig:
+        """Returns the configuration of one of this node's workers. Raises ConfigError."""
+        if not worker:
+            return self
+        member_id = self.node_id + worker * WORKER_ID_STEP
+        endpoint = worker_endpoint(self.peer_advertise, worker)
+        ports: dict[str, Any] = {name: _port_after(self, name, worker) for name in _PORT_RANGES}
+        return replace(
+            self,
+            worker=worker,
+            node_id=member_id,
+            data_dir=self.data_dir / WORKERS_DIRECTORY / str(worker),
+            peer_advertise=endpoint,
+            peers={self.node_id: self.peer_advertise, member_id: endpoint},
+            **ports,
+        )
+
+
+def load(
+    flags: Mapping[str, object] | None = None,
+    environment: Mapping[str, str] = os.environ,
+    file: Path | None = None,
+) -> NodeConfig:
+    """Reads all sources. `flags` are keyed by field name, and None means not given."""
+    return NodeConfig(**read_settings(flags or {}, environment, file))
+
+
+def _port_after(config: NodeConfig, name: str, worker: int) -> str:
+    """Returns a worker's own address in the range of ports that starts at the setting `name`."""
+    endpoint: str = getattr(config, name)
+    if not endpoint:
+        return ""
+    if (port := port_of(endpoint) + worker) > _PORT_MAX:
+        raise ConfigError(name, f"worker {worker} would need port {port}")
+    return f"{endpoint.rpartition(':')[0]}:{port}"
+
+
+def _check_workers(config: NodeConfig) -> None:
+    if config.worker:
+        return
+    if config.workers > 1 and config.node_id >= WORKER_ID_STEP:
+        raise ConfigError("workers", f"more than one needs a node_id below {WORKER_ID_STEP}")
+    for worker in range(1, config.workers):
+        try:
+            config.for_worker(worker)
+        except ConfigError as error:
+            problem = f"worker {worker} adds {worker} to kafka_listen and worker_listen: {error}"
+            raise ConfigError("workers", problem) from None
+    if config.kafka_listen and config.worker_listen:
+        distance = abs(port_of(config.kafka_listen) - port_of(config.worker_listen))
+        if distance < config.workers:
+            raise ConfigError("worker_listen", "its ports overlap those of kafka_listen")

@@ -1,0 +1,157 @@
+"""Rejects settings that are missing or contradict each other."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+
+from node.base.config.settings import (
+    AUTH_MODES,
+    CLIENT_LISTENERS,
+    LOG_FORMATS,
+    LOG_LEVELS,
+    NO_PATH,
+    NODE_ID_MAX,
+    PROTOCOLS,
+    PROXY_HEADERS,
+    TLS_MODES,
+    WILDCARD_HOSTS,
+    ConfigError,
+    Settings,
+    flag_of,
+    variable_of,
+)
+from node.base.config.values import port_of
+
+
+def check(config: Settings) -> None:
+    """Raises ConfigError for values that are fine alone and not together."""
+    if not config.node_id:
+        raise _missing("node_id")
+    if config.node_id > NODE_ID_MAX:
+        raise ConfigError("node_id", f"{config.node_id} is above {NODE_ID_MAX}")
+    if config.data_dir == NO_PATH:
+        raise _missing("data_dir")
+    with contextlib.suppress(OSError):  # Opening the directory reports the error later.
+        if config.data_dir.exists() and not config.data_dir.is_dir():
+            raise ConfigError("data_dir", f"{config.data_dir} is not a folder")
+    _check_choice("log_format", config.log_format, LOG_FORMATS)
+    _check_choice("log_level", config.log_level, LOG_LEVELS)
+    _check_choice("trusted_proxy_header", config.trusted_proxy_header, PROXY_HEADERS)
+    for listener in config.proxy_protocol_listeners:
+        _check_choice("proxy_protocol_listeners", listener, CLIENT_LISTENERS)
+    for namespace in config.redis_databases:
+        if not re.fullmatch(r"[A-Za-z0-9._-]{1,200}", namespace):
+            raise ConfigError("redis_databases", f"{namespace!r} is not a namespace")
+    _check_network(config)
+    _check_peers(config)
+    _check_sizes(config)
+    _check_tls(config)
+    _check_auth(config)
+
+
+def _missing(name: str) -> ConfigError:
+    return ConfigError(name, f"is not set: give {flag_of(name)}, {variable_of(name)} or a file")
+
+
+def _check_choice(name: str, value: str, choices: tuple[str, ...]) -> None:
+    if value not in choices:
+        raise ConfigError(name, f"{value!r} is none of {', '.join(choices)}")
+
+
+def _check_network(config: Settings) -> None:
+    for name in ("listen", "peer_listen"):
+        if not getattr(config, name):
+            raise ConfigError(name, "is empty")
+    listening: dict[tuple[str, int], str] = {}
+    protocols = (f"{name}_listen" for name in (*PROTOCOLS, "worker"))
+    for name in ("listen", "peer_listen", "metrics_listen", "http_listen", *protocols):
+        endpoint = getattr(config, name)
+        if not endpoint:
+            continue
+        host, port = endpoint.rsplit(":", 1)[0], port_of(endpoint)
+        for (other_host, other_port), other in listening.items():
+            overlap = host == other_host or host in WILDCARD_HOSTS or other_host in WILDCARD_HOSTS
+            if port == other_port and overlap:
+                raise ConfigError(name, f"{endpoint} is the same port as {other}")
+        listening[host, port] = name
+    for name in (
+        "advertise",
+        "peer_advertise",
+        *(f"{p}_advertise" for p in config.protocol_endpoints),
+        *(("worker_advertise",) if config.worker_listen else ()),
+    ):
+        host = getattr(config, name).rsplit(":", 1)[0]
+        if host in WILDCARD_HOSTS:
+            raise ConfigError(
+                name, f"{getattr(config, name)} is no address that others can reach: set {name}"
+            )
+
+
+def _check_peers(config: Settings) -> None:
+    if config.node_id not in config.peers:
+        raise ConfigError("peers", f"this node, {config.node_id}, is not among them")
+    own = config.peers[config.node_id]
+    if own != config.peer_advertise:
+        raise ConfigError(
+            "peer_advertise", f"{config.peer_advertise} is not {own}, its entry in peers"
+        )
+    seen: dict[str, int] = {}
+    for node_id, endpoint in config.peers.items():
+        if endpoint in seen:
+            raise ConfigError("peers", f"nodes {seen[endpoint]} and {node_id} are both {endpoint}")
+        if endpoint.rsplit(":", 1)[0] in WILDCARD_HOSTS:
+            raise ConfigError("peers", f"{endpoint} of node {node_id} is no address to reach")
+        seen[endpoint] = node_id
+    if config.advertise == config.peer_advertise:
+        raise ConfigError("advertise", f"{config.advertise} is the same as peer_advertise")
+
+
+def _check_sizes(config: Settings) -> None:
+    low, high = config.connection_inflight_bytes_max, config.inflight_bytes_max
+    if low > high:
+        raise ConfigError(
+            "connection_inflight_bytes_max", f"{low} is above inflight_bytes_max, {high}"
+        )
+    if config.heartbeat_ticks * 2 > config.election_ticks:
+        raise ConfigError(
+            "heartbeat_ticks",
+            f"{config.heartbeat_ticks} is more than half of election_ticks,"
+            f" {config.election_ticks}: one late heartbeat would end a leadership",
+        )
+
+
+def _check_tls(config: Settings) -> None:
+    files = ("tls_cert_file", "tls_key_file", "tls_ca_file")
+    given = [name for name in (*files, "tls_mode") if getattr(config, name)]
+    if config.tls_mode:
+        _check_choice("tls_mode", config.tls_mode, TLS_MODES)
+    for name in files:
+        if given and name not in given:
+            raise ConfigError(name, f"is required with {given[0]}")
+
+
+def _check_auth(config: Settings) -> None:
+    _check_choice("auth_mode", config.auth_mode, AUTH_MODES)
+    for name in ("http_allowed_hosts", "stomp_websocket_origins"):
+        if "*" in getattr(config, name) and config.auth_mode != "required":
+            problem = "* needs auth_mode=required; otherwise any web page could use this node"
+            raise ConfigError(name, problem)
+    required = ("oidc_issuer", "oidc_audience")
+    oidc = (*required, "oidc_jwks_url", "oidc_ca_file", "oidc_credentials_file")
+    given = [name for name in oidc if getattr(config, name)]
+    if not given:
+        return
+    for name in required:
+        if name not in given:
+            raise ConfigError(name, f"is required with {given[0]}")
+    if not config.oidc_jwks_url:
+        if not is_protected_url(f"{config.oidc_issuer}/"):
+            raise ConfigError("oidc_jwks_url", "is required unless oidc_issuer is an https:// URL")
+    elif not (config.oidc_jwks_url.startswith("file://") or is_protected_url(config.oidc_jwks_url)):
+        raise ConfigError("oidc_jwks_url", "must be https://, file://, or http:// on loopback")
+
+
+def is_protected_url(url: str) -> bool:
+    """Returns whether nobody on the network can change what is fetched from the URL."""
+    return bool(re.match(r"https://|http://(localhost|127\.[\d.]+|\[::1\])(:\d+)?/", url))

@@ -1,0 +1,94 @@
+"""Defines the commands for the positions of stream subscriptions and consumer groups."""
+
+from dataclasses import dataclass
+
+from node.partition.commands.base import CommandRefused, Stamp
+
+
+@dataclass(slots=True)
+class GroupMark:
+    """Accompanies the commit of a consumer group. Commits are ordered by the coordinator's `epoch`
+    and then by `sequence`; sequence 0 only creates a missing position. `offset` is what the group
+    reads back. It may lie beyond the end, and -1 means that nothing is committed."""
+
+    epoch: int
+    sequence: int
+    offset: int
+
+
+@dataclass(slots=True)
+class PositionCommit:
+    """Sets the next offset to read. It may move back, except in a commit of the partition's owner,
+    which names its `generation`. A generation of None is not checked."""
+
+    subscription_id: str
+    position: int
+    generation: int | None = None
+    metadata: str = ""
+    mark: GroupMark | None = None
+
+
+@dataclass(slots=True)
+class CommitPositions:
+    """Applies each commit independently, so a refusal does not affect the others."""
+
+    stamp: Stamp
+    commits: tuple[PositionCommit, ...]
+
+
+@dataclass(slots=True)
+class PositionCommitted:
+    """Reports the current position."""
+
+    position: int
+
+
+@dataclass(slots=True)
+class PositionsCommitted:
+    """Lists one result for each commit, in order."""
+
+    results: tuple[PositionCommitted | CommandRefused, ...]
+
+
+@dataclass(slots=True)
+class AssignPartition:
+    """Assigns the partition to a session of a stream subscription, or to none if the id is empty.
+
+    The command is refused unless `generation` and `stream` are current, so a late or repeated one
+    changes nothing. A session that is silent for longer than `timeout_ms` loses the partition.
+    """
+
+    stamp: Stamp
+    subscription_id: str
+    generation: int
+    stream: int
+    session_id: str = ""
+    timeout_ms: int = 0
+
+
+@dataclass(slots=True)
+class PartitionAssigned:
+    """Reports the current assignment and the next offset to read. `generation` increases whenever
+    the partition gains or loses an owner. `stream` counts the streams on which the owner's session
+    has claimed it, and is 0 without an owner."""
+
+    generation: int
+    stream: int
+    position: int
+
+
+@dataclass(slots=True)
+class DropPositions:
+    """Removes the state of deleted subscriptions of either kind. Unknown ids are ignored."""
+
+    stamp: Stamp
+    subscription_ids: tuple[str, ...]
+
+
+@dataclass(slots=True)
+class PositionsDropped:
+    count: int
+
+
+PositionCommand = CommitPositions | AssignPartition | DropPositions
+PositionReply = PositionsCommitted | PartitionAssigned | PositionsDropped

@@ -1,0 +1,153 @@
+"""Defines the commands of queue subscriptions."""
+
+from dataclasses import dataclass
+
+from cluster import features
+from node.partition.commands.base import Stamp
+from node.partition.queues.turn import QueueTurn, SessionOpening
+
+
+@dataclass(slots=True)
+class OpenQueue:
+    """Starts a queue subscription at `position`, unless it exists.
+
+    From features.INHERITED_USE on, the other fields describe a session that has exclusive use of
+    the queue in the topic's older partitions, and so begins with it here.
+    """
+
+    stamp: Stamp
+    subscription_id: str
+    position: int
+    exclusive_session_id: str = ""
+    session_timeout_ms: int = 0
+    consumer_name: str = ""
+
+    def exclusive_session(self, machine_version: int) -> SessionOpening | None:
+        if machine_version < features.INHERITED_USE or not self.exclusive_session_id:
+            return None
+        return SessionOpening(
+            self.exclusive_session_id, self.session_timeout_ms, self.consumer_name
+        )
+
+
+@dataclass(slots=True)
+class QueueOpened:
+    """Reports the number by which commands name the queue, and its first unsettled offset."""
+
+    queue: int
+    position: int
+
+
+@dataclass(slots=True)
+class Deliver:
+    """Carries the settlements and new leases of one turn of the partition's leader."""
+
+    stamp: Stamp
+    turns: tuple[QueueTurn, ...]
+
+
+@dataclass(slots=True)
+class Delivered:
+    """Has, for each turn, a SettlementOutcome byte for each entry of `settled`, `returned`,
+    `given_up` and `extended`, in that order. New leases are found in the queue by their ids."""
+
+    outcomes: tuple[bytes, ...]
+
+
+@dataclass(slots=True)
+class SeekQueue:
+    """Moves a queue back or ahead to `position`, within the stored records. All sessions, leases
+    and retries are discarded. Records given up below `position` still become dead letters."""
+
+    stamp: Stamp
+    subscription_id: str
+    position: int
+
+
+@dataclass(slots=True)
+class PurgeQueue:
+    """Settles all records below `position`, even if they are leased. Sessions stay open, and
+    records that were given up still become dead letters.
+
+    From machine version 9 on, `spares_leases` leaves the leased records unsettled.
+    """
+
+    stamp: Stamp
+    subscription_id: str
+    position: int
+    spares_leases: bool = False
+
+
+@dataclass(slots=True)
+class QueueSought:
+    """Reports the queue's new position, and how many unsettled records it has skipped."""
+
+    position: int
+    passed_records: int
+
+
+@dataclass(slots=True)
+class CancelRecords:
+    """Settles records of a queue, even leased ones. It has at most CANCELLED_MAX sorted offsets."""
+
+    stamp: Stamp
+    subscription_id: str
+    offsets: tuple[int, ...]
+
+
+@dataclass(slots=True)
+class RecordsCancelled:
+    """Has a SettlementOutcome byte for each offset. A pending dead letter is NOT_FOUND."""
+
+    outcomes: bytes
+
+
+@dataclass(slots=True)
+class Redrive:
+    """Sends dead letters, one for each bit from `base_offset` on, back to the subscription that
+    gave them up, or deletes them if none is named. A higher `operation` number than the last starts
+    a new operation, which covers the records stored at that moment."""
+
+    stamp: Stamp
+    operation: int
+    base_offset: int = 0
+    bits: int = 0
+    subscription_id: str = ""
+    topic_id: str = ""
+    partition: int = 0
+
+
+@dataclass(slots=True)
+class EndRedrive:
+    """Ends the transfer whose first letter has this number. The letters either have arrived, or
+    stay here because their subscription was deleted."""
+
+    stamp: Stamp
+    number: int
+    have_arrived: bool
+
+
+@dataclass(slots=True)
+class Redriven:
+    """Reports the progress of the latest operation. It covers the records below `end_offset`, and
+    has moved `count` of them, including those in transit."""
+
+    end_offset: int
+    count: int
+
+
+@dataclass(slots=True)
+class MarkIdle:
+    """Records that the queue with this number has been unused for `idle_ms` of log time. Without
+    `is_idle`, it removes that mark."""
+
+    stamp: Stamp
+    queue: int
+    is_idle: bool
+    idle_ms: int
+
+
+QueueCommand = (
+    OpenQueue | Deliver | SeekQueue | PurgeQueue | CancelRecords | Redrive | EndRedrive | MarkIdle
+)
+QueueReply = QueueOpened | Delivered | QueueSought | RecordsCancelled | Redriven

@@ -1,0 +1,117 @@
+"""Applies the commands of queue and stream subscriptions."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cluster import features
+from node.partition import commands as c
+from node.partition.offset_bits import offsets_of
+from node.partition.partition import Partition
+from node.partition.queues.turn_applier import TurnApplier
+
+_UNKNOWN_QUEUE = c.CommandRefused(
+    c.Reason.BAD_REQUEST, "the partition does not know the subscription"
+)
+
+
+def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
+    """Applies each turn. That of a deleted queue has no outcomes."""
+    outcomes = []
+    for turn in command.turns:
+        if (queue := machine.queues.numbered(turn.queue)) is None:
+            outcomes.append(b"")
+        else:
+            applier = TurnApplier(queue, turn, machine.log_time_ms, machine.wall_time_ms)
+            outcomes.append(applier.apply(machine.stable_offset))
+    return c.Delivered(tuple(outcomes))
+
+
+def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:
+    queue = machine.queues.get(command.subscription_id)
+    if queue is None:
+        return _UNKNOWN_QUEUE
+    position = clamp_position(machine, command.position)
+    return c.QueueSought(position, queue.seek(position))
+
+
+def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
+    queue = machine.queues.get(command.subscription_id)
+    if queue is None:
+        return _UNKNOWN_QUEUE
+    position = clamp_position(machine, command.position)
+    pending = queue.pending_records(machine.stable_offset)
+    if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
+        queue.purge_ready(position)
+    else:
+        queue.purge(position)
+    return c.QueueSought(position, pending - queue.pending_records(machine.stable_offset))
+
+
+def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
+    """From machine version 7 on, queues stop delivering dead letters as they depart."""
+    redrives = machine.redrives
+    if isinstance(command, c.Redrive) and machine.compacted:
+        removed = machine.compacted.bits(command.base_offset, command.bits.bit_length())
+        command = replace(command, bits=command.bits & ~removed)
+    letters = command if isinstance(command, c.Redrive) else redrives.departing
+    base_offset, bits = (letters.base_offset, letters.bits) if letters else (0, 0)
+    bits = redrives.departed.unsettled(base_offset, bits)
+    if isinstance(command, c.Redrive):
+        reply = redrives.begin(command, next_offset=machine.stable_offset)
+    else:
+        reply = redrives.end(command)
+    bits ^= redrives.departed.unsettled(base_offset, bits)
+    if bits and machine.machine_version >= features.LEASE_OPTIONS:
+        for queue in machine.queues:
+            queue.remove_departed(offsets_of(base_offset, bits), next_offset=machine.stable_offset)
+    return reply
+
+
+def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
+    queue = machine.queues.get(command.subscription_id)
+    if queue is None:
+        return _UNKNOWN_QUEUE
+    room = c.CANCELLED_MAX - len(queue.cancelled)
+    if len(command.offsets) > room:
+        return c.CommandRefused(
+            c.Reason.QUOTA,
+            f"{len(queue.cancelled)} records are cancelled before their turn came, of"
+            f" {c.CANCELLED_MAX} that can be",
+            limit=("cancelled_records_per_queue", c.CANCELLED_MAX),
+        )
+    return c.RecordsCancelled(queue.cancel(command.offsets, next_offset=machine.stable_offset))
+
+
+def mark_idle(machine: Partition, command: c.MarkIdle) -> c.Noted:
+    if command.is_idle and machine.queues.numbered(command.queue) is not None:
+        machine.idle_marks.put(command.queue, machine.log_time_ms - command.idle_ms)
+    else:
+        machine.idle_marks.remove(command.queue)
+    return c.Noted()
+
+
+def clamp_position(machine: Partition, position: int) -> int:
+    return machine.live_offset(min(position, machine.stable_offset))
+
+
+def drop_subscriptions(machine: Partition, subscription_ids: tuple[str, ...]) -> c.PositionsDropped:
+    dropped = machine.positions.drop(subscription_ids)
+    machine.origins.drop(subscription_ids)
+    dropped += sum(map(machine.queues.drop, subscription_ids))
+    machine.idle_marks.retain(machine.queues.numbered)
+    return c.PositionsDropped(dropped)
+
+
+def commit_positions(machine: Partition, command: c.CommitPositions) -> c.PositionsCommitted:
+    return c.PositionsCommitted(
+        tuple(
+            machine.positions.commit(
+                commit,
+                next_offset=machine.next_offset,
+                log_time_ms=machine.log_time_ms,
+                count_max=machine.positions_max,
+            )
+            for commit in command.commits
+        )
+    )

@@ -1,0 +1,270 @@
+"""Holds a partition's tables, answers queries about them, and checkpoints them."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from typing import Self
+
+from cluster import features
+from node.partition import commands as c
+from node.partition.cleanup.compacted import (
+    CompactedOffsets,
+    skip_gaps,
+)
+from node.partition.cleanup.compaction_progress import CompactionProgress
+from node.partition.cleanup.holes import Holes
+from node.partition.coordinator.table import CoordinatorTable
+from node.partition.dead_letters import DeadLetterOrigins
+from node.partition.dedup import DedupWindow
+from node.partition.fence import SlotMapFence
+from node.partition.imports import StateImport
+from node.partition.offset_bits import run_bits
+from node.partition.positions import Positions
+from node.partition.producers import Producers
+from node.partition.queues.idle_marks import IdleMarks
+from node.partition.queues.queue import QueueContext
+from node.partition.queues.redrives import Redrives
+from node.partition.queues.registry import Queues
+from node.partition.redis_streams.idempotence import IdempotenceWindow
+from node.partition.redis_streams.table import EntryTable
+from node.partition.state import (
+    FORMAT_VERSION,
+    FrozenPartition,
+    FrozenSegment,
+    StateTable,
+    UnknownFormat,
+    check_version,
+)
+from node.partition.time_corrections import TimeCorrections
+from node.partition.transactions import Transactions
+
+_CORE = b"core"
+# format; machine_version; next and first offset; log and wall time; bytes stored ever; highest
+# expired producer id; first and next dedup number; the settings in their order
+_CORE_LAYOUT = struct.Struct("<BIQQQQQQQQQIBQQ")
+
+
+class Partition:
+    """Holds the replicated state of one partition.
+
+    Its records have first_offset <= offset < next_offset, except those in `holes` and `compacted`.
+    No hole begins at `first_offset`. `log_time_ms` never decreases, and `wall_time_ms` only by
+    CorrectTime. `stored_bytes_ever` is the size of all batches, including trimmed ones.
+
+    `stable_offset` is the first offset of the oldest open transaction, or else `next_offset`. Only
+    the records below it may be delivered, settled, compacted or trimmed.
+    """
+
+    def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
+        self.applied_index = 0
+        self.machine_version = machine_version
+        self.next_offset = 0
+        self.stable_offset = 0
+        self.first_offset = 0
+        self.log_time_ms = 0
+        self.wall_time_ms = 0
+        self.stored_bytes_ever = 0
+        self.settings = c.Settings()
+        self.producers = Producers()
+        self.dedup = DedupWindow()
+        self.entries = EntryTable(is_active=machine_version >= features.REDIS_STREAMS)
+        self.idempotence = IdempotenceWindow()
+        self.positions = Positions()
+        self.holes = Holes()
+        self.compacted = CompactedOffsets()
+        self.compaction = CompactionProgress()
+        self.queues = Queues(QueueContext(self.holes, self.compacted, machine_version))
+        self.origins = DeadLetterOrigins()
+        # No dead letter or redriven record lies at or above this offset. Backups need it because
+        # `origins` forgets deleted senders. It is not checkpointed, and no command depends on it.
+        self.letters_end = 0
+        self.redrives = Redrives()
+        self.imports = StateImport()
+        self.fence = SlotMapFence()
+        self.time_corrections = TimeCorrections()
+        self.idle_marks = IdleMarks()
+        self.transactions = Transactions()
+        self.coordinator = CoordinatorTable()
+
+    def done_below(self, subscription_id: str) -> int:
+        """Returns the offset below which a subscription of either kind needs no record."""
+        queue = self.queues.get(subscription_id)
+        if queue is not None:
+            return queue.done_below
+        known = self.positions.get(subscription_id)
+        if known is not None and known.position >= self.shared_end:
+            return self.stable_offset
+        return 0 if known is None else known.position
+
+    @property
+    def shared_end(self) -> int:
+        """The offset from which every stable record is addressed to a single queue."""
+        return min(self.redrives.shared_end(self.next_offset), self.stable_offset)
+
+    @property
+    def compaction_serial(self) -> int:
+        """Counts the removals by compaction. Those of aborts never affect a stable record."""
+        return self.compacted.serial - self.transactions.removals
+
+    @property
+    def is_consumed(self) -> bool:
+        """Whether a queue, a stream owner or a redrive needs the leader's periodic attention."""
+        return bool(len(self.queues) or self.positions.owners or self.redrives.departing)
+
+    def count_records(self, first: int = 0, end: int | None = None) -> int:
+        """Returns the number of records with first <= offset < end, by default stable ones."""
+        first, end = (
+            self.live_offset(at) for at in (first, self.stable_offset if end is None else end)
+        )
+        gone = self.holes.above(first)[0] - self.holes.above(end)[0]
+        if self.compacted:
+            gone += self.compacted.count(first, end)
+        return max(0, end - first - gone)
+
+    def live_ranges(self) -> list[tuple[int, int]]:
+        """Returns the first and the end offset of each run between holes."""
+        firsts = [self.first_offset, *(hole.next_offset for hole in self.holes)]
+        ends = [*(hole.first_offset for hole in self.holes), self.next_offset]
+        return [(first, end) for first, end in zip(firsts, ends, strict=True) if first < end]
+
+    def live_offset(self, offset: int) -> int:
+        """Returns the first offset from `offset` on whose record has not been removed."""
+        return skip_gaps(max(offset, self.first_offset), self.holes, self.compacted)
+
+    def stored_bits(self, base: int, count: int) -> int:
+        """Returns which of `count` offsets from `base` on have a record."""
+        first, end = max(base, self.first_offset), min(base + count, self.next_offset)
+        if first >= end:
+            return 0
+        bits = run_bits(first - base, end - first) & ~self.compacted.bits(base, count)
+        for hole in self.holes.within(first, end) if self.holes else ():
+            begin = max(first, hole.first_offset)
+            bits &= ~run_bits(begin - base, min(end, hole.next_offset) - begin)
+        return bits
+
+    def removable(self, base: int, bits: int) -> int:
+        """Returns those of the records that compaction may remove. The last record stays, so that
+        the end of the partition can be read, and so does all that a queue or a redrive needs."""
+        end = min(self.stable_offset, self.compacted.skip_back(self.next_offset - 1))
+        bits &= run_bits(0, max(0, min(bits.bit_length(), end - base)))
+        for queue in self.queues:
+            bits ^= queue.needed(base, bits)
+        if (letters := self.redrives.departing) and self.redrives.needs(
+            base, base + bits.bit_length()
+        ):
+            shift = letters.base_offset - base
+            bits &= ~(letters.bits << shift if shift >= 0 else letters.bits >> -shift)
+        return bits
+
+    @property
+    def positions_max(self) -> int:
+        return (
+            c.POSITIONS_MAX if self.machine_version >= features.MANY_GROUPS else c.OLD_POSITIONS_MAX
+        )
+
+    def freeze(self) -> FrozenPartition:
+        """Returns the changes since the last freeze or restore, as of the applied index."""
+        core = self._encode_core()
+        segments: list[FrozenSegment] = [(_CORE, lambda: core)]
+        for table in self._tables().values():
+            segments += table.freeze()
+        return FrozenPartition(self.applied_index, segments)
+
+    def mark_all_changed(self) -> None:
+        """Makes the next freeze return the whole state."""
+        for table in self._tables().values():
+            table.mark_all_changed()
+
+    def _tables(self) -> dict[bytes, StateTable]:
+        """Returns the tables by the first part of their segment names."""
+        return {
+            b"compacted": self.compacted,
+            b"compaction": self.compaction,
+            b"coordinator": self.coordinator,
+            b"dedup": self.dedup,
+            b"entries": self.entries,
+            b"fence": self.fence,
+            b"holes": self.holes,
+            b"idempotence": self.idempotence,
+            b"idle": self.idle_marks,
+            b"import": self.imports,
+            b"origins": self.origins,
+            b"positions": self.positions,
+            b"producers": self.producers,
+            b"queues": self.queues,
+            b"redrives": self.redrives,
+            b"time": self.time_corrections,
+            b"transactions": self.transactions,
+        }
+
+    @classmethod
+    def restored(cls, applied_index: int, segments: Iterable[tuple[bytes, bytes]]) -> Self:
+        """Builds a machine from a checkpoint. Raises UnknownFormat or NewerMachineVersion."""
+        machine = cls()
+        machine.applied_index = applied_index
+        # `core` comes first, because it says which dedup ids of the oldest block are still valid.
+        segments = sorted(segments, key=lambda segment: (segment[0] != _CORE, segment[0]))
+        if not segments or segments[0][0] != _CORE:
+            raise UnknownFormat("a checkpoint without core segment")
+        machine._decode_core(segments[0][1])
+        tables = machine._tables()
+        for name, data in segments[1:]:
+            table = tables.get(name.partition(b"/")[0])
+            if table is None:
+                raise UnknownFormat(f"unknown segment {name!r}")
+            table.restore(name, data)
+        if not machine.dedup.is_whole():
+            raise UnknownFormat("a checkpoint that lacks dedup ids")
+        machine.redrives.restored(machine.first_offset)
+        machine.letters_end = machine.next_offset
+        machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
+        return machine
+
+    def _encode_core(self) -> bytes:
+        settings = self.settings
+        return _CORE_LAYOUT.pack(
+            FORMAT_VERSION,
+            self.machine_version,
+            self.next_offset,
+            self.first_offset,
+            self.log_time_ms,
+            self.wall_time_ms,
+            self.stored_bytes_ever,
+            self.producers.highest_expired_id,
+            self.dedup.first,
+            self.dedup.next,
+            settings.version,
+            settings.dedup_window_count,
+            settings.dedup_overflow,
+            settings.dedup_window_ms,
+            settings.producer_expiry_ms,
+        )
+
+    def _decode_core(self, data: bytes) -> None:
+        check_version(_CORE, data)
+        # This check comes first, because a newer version may write a different length.
+        c.check_machine_version(int.from_bytes(data[1:5], "little"))
+        if len(data) != _CORE_LAYOUT.size:
+            raise UnknownFormat(f"core segment has {len(data)} bytes, not {_CORE_LAYOUT.size}")
+        (
+            _,
+            self.machine_version,
+            self.next_offset,
+            self.first_offset,
+            self.log_time_ms,
+            self.wall_time_ms,
+            self.stored_bytes_ever,
+            self.producers.highest_expired_id,
+            dedup_first,
+            dedup_next,
+            version,
+            count,
+            overflow,
+            window_ms,
+            expiry_ms,
+        ) = _CORE_LAYOUT.unpack(data)
+        self.queues.context.machine_version = self.machine_version
+        self.entries.is_active = self.machine_version >= features.REDIS_STREAMS
+        self.dedup.restore_bounds(dedup_first, dedup_next)
+        self.settings = c.Settings(version, count, c.DedupOverflow(overflow), window_ms, expiry_ms)

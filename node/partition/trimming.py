@@ -1,0 +1,87 @@
+"""Applies the commands that remove records: trims and compaction."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+from cluster import features
+from node.partition import commands as c
+from node.partition.cleanup.compacted import (
+    CHUNK_OFFSETS,
+)
+from node.partition.cleanup.holes import Hole
+from node.partition.partition import Partition
+
+
+def trim(machine: Partition, command: c.Trim) -> c.Outcome:
+    """Keeps pending dead letters, even those given up after the leader proposed the trim."""
+    records = machine.count_records()
+    pending = [(queue, queue.pending_records(machine.stable_offset)) for queue in machine.queues]
+    counts_drops = machine.machine_version >= features.DROP_COUNTS
+    is_counted = counts_drops and not _is_operator_trim(machine, command)
+    letters = machine.queues.dead_letter_offsets(machine.machine_version)
+    added = [
+        hole
+        for hole in command.holes
+        if machine.first_offset <= hole.first_offset < hole.next_offset < machine.next_offset
+        and hole.next_offset <= machine.stable_offset
+        and not machine.redrives.needs(hole.first_offset, hole.next_offset)
+        and bisect_left(letters, hole.first_offset) == bisect_left(letters, hole.next_offset)
+        and _add_hole(machine, hole)
+    ]
+    in_order = sorted(added)
+    for queue in machine.queues:
+        queue.cut_out(in_order)
+    first_offset = min(command.first_offset, machine.stable_offset, *letters[:1])
+    first_offset = machine.redrives.needed_from(first_offset)
+    first_offset = machine.holes.trim(max(first_offset, machine.first_offset))
+    if first_offset > machine.first_offset:
+        machine.first_offset = first_offset
+        machine.compacted.discard(0, first_offset - first_offset % CHUNK_OFFSETS)
+        for queue in machine.queues:
+            queue.trim(first_offset)
+        machine.redrives.trim(first_offset)
+    elif not added:
+        return c.Trimmed(first_offset), ()
+    for queue, before in pending if is_counted else ():
+        queue.count_trimmed(before - queue.pending_records(machine.stable_offset))
+    trimmed = c.Trimmed(first_offset, tuple(added), records - machine.count_records())
+    return trimmed, (trimmed,)
+
+
+def _is_operator_trim(machine: Partition, command: c.Trim) -> bool:
+    """Whether the trim removes only records that an operator has deleted or redriven."""
+    departed = machine.redrives.departed
+    ranges = [(machine.first_offset, command.first_offset), *(hole[:2] for hole in command.holes)]
+    return command.is_purge or all(departed.holds_run(first, end) for first, end in ranges)
+
+
+def _add_hole(machine: Partition, hole: Hole) -> bool:
+    """A hole takes over the compacted records within it, so that none is counted twice."""
+    first, end = hole.first_offset, hole.next_offset
+    if machine.compacted:
+        if machine.holes.within(first, end) or not machine.holes.has_room_for(first, end):
+            return False
+        stored_bytes = hole.stored_bytes + machine.compacted.discard(first, end)
+        hole = hole._replace(stored_bytes=stored_bytes)
+    return machine.holes.add(hole)
+
+
+def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outcome:
+    """Checks the leader's choice again, since a queue may have been opened or moved back."""
+    if machine.machine_version < features.COMPACTION:
+        text = f"compaction needs machine version {features.COMPACTION}"
+        return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text), ()
+    if isinstance(command, c.EndCompaction):
+        machine.compaction.end_round(command, machine.wall_time_ms)
+        return c.RecordsCompacted(), ()
+    base = command.base_offset
+    assert base % CHUNK_OFFSETS == 0, f"no chunk begins at {base}"
+    wanted = command.bits & machine.stored_bits(base, CHUNK_OFFSETS)
+    bits = machine.removable(base, wanted)
+    records = bits.bit_count()
+    stored_bytes = command.stored_bytes * records // max(1, command.bits.bit_count())
+    if not (bits and machine.compacted.add(base, bits, stored_bytes)):
+        return c.RecordsCompacted(held_records=wanted.bit_count()), ()
+    compacted = c.RecordsCompacted(records, stored_bytes, wanted.bit_count() - records)
+    return compacted, (compacted,)
