@@ -19,6 +19,8 @@ from tests.simulation.whole.environment import WholeCluster, repeatable_process
 from tests.simulation.whole.run import SeedReport
 
 _PUSH_S = 0.2  # Messages that a consumer is due arrive within this time.
+_CONFIRMATIONS = 8
+_EXTRA_COMMANDS_MAX = 200
 _VARYING = re.compile(rb"[0-9a-f]{8,}|[0-9]{4,}|\d\d:\d\d:\d\d")
 
 
@@ -72,6 +74,10 @@ class _Run:
             self.state = world.protected_state()
             for _ in range(commands):
                 await self._step(self.random.choice(self.protocols))
+        # By chance, none of a protocol's commands may have named a resource of the other team.
+        for protocol in self.protocols * _EXTRA_COMMANDS_MAX:
+            if not self.report.facts[f"equal answers of {protocol}"]:
+                await self._step(protocol)
         self.lasting.close()
 
     async def _step(self, protocol):
@@ -91,13 +97,17 @@ class _Run:
         draw, existing = await outcome(EXISTING)
         if not draw.is_foreign or draw.is_contested:
             return
-        # A command may also have effects of its own, so only a difference that repeats counts.
         _, missing = await outcome(MISSING)
         if missing == existing:
             self.report.facts[f"equal answers of {protocol}"] += 1
-        elif (await outcome(EXISTING))[1] == existing and (await outcome(MISSING))[1] == missing:
-            text = f"command {seed}: {_difference(existing, missing)}"
-            self._violate(f"{protocol} reveals that a name exists", text)
+            return
+        # A command may have effects of its own, or a random answer as RANDOMKEY has. Only a
+        # difference that keeps following the name counts.
+        for word, expected in ((EXISTING, existing), (MISSING, missing)) * _CONFIRMATIONS:
+            if (await outcome(word))[1] != expected:
+                return
+        text = f"command {seed}: {_difference(existing, missing)}"
+        self._violate(f"{protocol} reveals that a name exists", text)
 
     async def _command(self, protocol, draw, session):
         await PROTOCOLS[protocol].command(session, draw)
