@@ -1,1 +1,1 @@
-"""The `quorumq` command: one file a job, root.py puts them together."""
+"""Implements the `quorumq` command. `root` lists the subcommands, which share `framework`."""

@@ -12,7 +12,6 @@ from click.shell_completion import get_completion_class
 from node.base.rpc.readable_names import readable
 from node.cli.framework.failures import CommandFailed
 from node.cli.framework.given_names import topic_candidates
-from node.cli.framework.session import settings_of
 from node.cli.framework.target import resolve
 from quorumq import Client, QuorumqError
 
@@ -127,7 +126,7 @@ def _matching(
     ctx: click.Context, names: Callable[[Client], Awaitable[list[str]]], incomplete: str
 ) -> list[str]:
     async def look_up() -> list[str]:
-        target = resolve(settings_of(ctx), interactive=False)
+        target = resolve(ctx.obj, interactive=False)
         async with (
             asyncio.timeout(_LOOKUP_TIMEOUT_S),
             target.connect(timeout_s=_LOOKUP_TIMEOUT_S) as client,

@@ -57,13 +57,7 @@ def command(
     base_dir: Path | None,
     settings: tuple[str, ...],
     control: bool,
-    secure: bool,
-    http: bool,
-    sqs: bool,
-    kafka: bool,
-    amqp: bool,
-    redis: bool,
-    activemq: bool,
+    **features: Any,
 ) -> None:
     """Run a local cluster on free ports until interrupted."""
     pairs = dict(setting.partition("=")[::2] for setting in settings)
@@ -72,13 +66,7 @@ def command(
             nodes,
             base_dir=base_dir,
             settings=pairs,
-            secure=secure,
-            http=http,
-            sqs=sqs,
-            kafka=kafka,
-            amqp=amqp,
-            redis=redis,
-            activemq=activemq,
+            **features,
         )
         uvloop.run(_run(cluster, control=control))
     except KeyboardInterrupt:

@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from node.base.startup import StartupError
 from node.cli.framework import failures, signals, standard_streams
 from node.cli.framework.global_options import add_global_options, global_options
 from node.cli.framework.groups import CommandGroup
@@ -150,6 +151,9 @@ def run(arguments: list[str] | None = None) -> int:
         return failures.USAGE
     except failures.CommandFailed as error:
         failures.tell(error.reason, error.message)
+        return error.exit_code
+    except StartupError as error:
+        failures.tell(error.reason, str(error))
         return error.exit_code
     return result if isinstance(result, int) else failures.OK
 

@@ -11,7 +11,7 @@ from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option
 from node.cli.framework.output import Output, as_dict, shown_bytes, shown_name
-from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from quorumq import Client
 from quorumq.errors import FeatureNotEnabled, NotFound, QuorumqError
 from quorumq.v1 import connections_pb2 as pb
@@ -76,15 +76,14 @@ def command() -> None:
 @command.command("list")
 @_with_filters
 @click.option("--most-held-first", is_flag=True, help="Order by unsettled messages.")
-@click.pass_context
-def list_connections(ctx: click.Context, /, **given: Any) -> None:
+def list_connections(**given: Any) -> None:
     """List the connections of all protocols and nodes.
 
     HELD counts messages that were delivered and are not settled. IN/S and OUT/S are the messages
     that the client publishes and receives per second.
     """
-    output = Output(settings_of(ctx).output)
-    found = run(ctx, lambda client: client.admin.list_connections(**_arguments(output, given)))
+    output = current_output()
+    found = run(lambda client: client.admin.list_connections(**_arguments(output, given)))
     row = _row if output.form == "table" else as_dict
     output.items([row(one) for one in found.connections], _COLUMNS)
     _warn_if_incomplete(len(found.connections), found)
@@ -92,11 +91,10 @@ def list_connections(ctx: click.Context, /, **given: Any) -> None:
 
 @command.command("consumers")
 @_with_filters
-@click.pass_context
-def list_consumers(ctx: click.Context, /, **given: Any) -> None:
+def list_consumers(**given: Any) -> None:
     """List consumers, each with its connection."""
-    output = Output(settings_of(ctx).output)
-    found = run(ctx, lambda client: client.admin.list_consumers(**_arguments(output, given)))
+    output = current_output()
+    found = run(lambda client: client.admin.list_consumers(**_arguments(output, given)))
     _show_consumers(output, found)
     if not found.consumers and output.form == "table":
         failures.warn("no consumer matches; names are not checked, so look for a misspelling")
@@ -104,11 +102,10 @@ def list_consumers(ctx: click.Context, /, **given: Any) -> None:
 
 @command.command("describe")
 @click.argument("connection_id")
-@click.pass_context
-def describe(ctx: click.Context, connection_id: str) -> None:
+def describe(connection_id: str) -> None:
     """Show a connection with its channels and consumers."""
-    found = run(ctx, lambda client: client.admin.describe_connection(connection_id))
-    output, info = Output(settings_of(ctx).output), found.connection
+    found = run(lambda client: client.admin.describe_connection(connection_id))
+    output, info = current_output(), found.connection
     if output.form != "table":
         output.one(as_dict(found))
         return
@@ -138,8 +135,7 @@ def describe(ctx: click.Context, connection_id: str) -> None:
 @click.argument("connection_ids", nargs=-1, required=True, metavar="CONNECTION_ID...")
 @click.option("--reason", default="", help="Sent to the client if its protocol allows, and logged.")
 @yes_option
-@click.pass_context
-def close(ctx: click.Context, connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
+def close(connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
     """Disconnect clients, and return the messages that they hold to their queues.
 
     Most clients connect again. To keep one out, disable its user or revoke its token first.
@@ -161,19 +157,19 @@ def close(ctx: click.Context, connection_ids: tuple[str, ...], reason: str, yes:
         if errors:
             raise errors[-1]
 
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     row = _row if output.form == "table" else as_dict
     try:
-        run(ctx, work, changes=True)
+        run(work, changes=True)
     finally:
         if closed:
             columns = (*_IDENTITY_COLUMNS, ("client", "client"), ("returned", "held_messages"))
             output.items([row(one) for one in closed], columns)
 
 
-def show_consumers_of(ctx: click.Context, **source: str) -> None:
+def show_consumers_of(**source: str) -> None:
     """Adds the consumers of a queue or subscription to another command's tables."""
-    output = Output(settings_of(ctx).output)
+    output = current_output()
 
     async def work(client: Client) -> pb.ListConsumersResponse:
         try:
@@ -181,7 +177,7 @@ def show_consumers_of(ctx: click.Context, **source: str) -> None:
         except FeatureNotEnabled:  # The node is older than this command.
             return pb.ListConsumersResponse()
 
-    if output.form == "table" and ((found := run(ctx, work)).consumers or found.unlisted_nodes):
+    if output.form == "table" and ((found := run(work)).consumers or found.unlisted_nodes):
         print()
         _show_consumers(output, found, title="Consumers")
 

@@ -6,8 +6,8 @@ import click
 
 from node.cli.activity.connections import show_consumers_of
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import run, settings_of
+from node.cli.framework.output import as_dict
+from node.cli.framework.session import current_output, run
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 
@@ -31,8 +31,7 @@ def command() -> None:
 
 @command.command("list")
 @queue_or_subscription_arguments
-@click.pass_context
-def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
+def list_sessions(topic: str, subscription: str) -> None:
     """List the consumer sessions of a subscription.
 
     Node 0 means that the consumer is disconnected. It can reconnect until its session times out.
@@ -41,17 +40,16 @@ def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
     connection.
     """
 
-    rows = run(ctx, lambda client: client.admin.list_sessions(topic, subscription))
+    rows = run(lambda client: client.admin.list_sessions(topic, subscription))
     used = [one for one in _OPTIONAL_COLUMNS if any(getattr(row, one[1]) for row in rows)]
-    Output(settings_of(ctx).output).items([as_dict(row) for row in rows], (*_COLUMNS, *used))
-    show_consumers_of(ctx, topic=topic, subscription=subscription)
+    current_output().items([as_dict(row) for row in rows], (*_COLUMNS, *used))
+    show_consumers_of(topic=topic, subscription=subscription)
 
 
 @command.command("kick")
 @subscription_arguments
 @click.argument("session_id")
-@click.pass_context
-def kick(ctx: click.Context, topic: str, subscription: str, session_id: str) -> None:
+def kick(topic: str, subscription: str, session_id: str) -> None:
     """Terminate a consumer session and release its records.
 
     This does not count as a failed attempt. The consumer is notified and may open a new session.
@@ -61,4 +59,4 @@ def kick(ctx: click.Context, topic: str, subscription: str, session_id: str) -> 
     async def work(client: Client) -> int:
         return await client.admin.kick_session(topic, subscription, session_id)
 
-    Output(settings_of(ctx).output).one({"released_records": run(ctx, work, changes=True)})
+    current_output().one({"released_records": run(work, changes=True)})

@@ -8,8 +8,7 @@ import click
 
 from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
-from node.cli.framework.output import Output
-from node.cli.framework.session import run, settings_of
+from node.cli.framework.session import current_output, run
 from node.cli.resources.subscriptions import PARTITION_COLUMNS, partition_dict
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
@@ -28,8 +27,7 @@ _TOPIC_COLUMNS = (
 @click.command("lag")
 @click.argument("topic", shell_complete=complete_topic)
 @click.argument("subscription", shell_complete=complete_subscription, default="")
-@click.pass_context
-def command(ctx: click.Context, topic: str, subscription: str) -> None:
+def command(topic: str, subscription: str) -> None:
     """Show the backlog of SUBSCRIPTION by partition.
 
     Without SUBSCRIPTION, show totals for each subscription of TOPIC. The backlog includes delayed
@@ -48,8 +46,8 @@ def command(ctx: click.Context, topic: str, subscription: str) -> None:
             names = [row.name for row in await client.admin.list_subscriptions(topic)]
         return [await client.admin.describe_subscription(topic, name) for name in names]
 
-    described = run(ctx, work)
-    output = Output(settings_of(ctx).output)
+    described = run(work)
+    output = current_output()
     if subscription:
         output.items([partition_dict(row) for row in described[0].partitions], PARTITION_COLUMNS)
     else:

@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import parse_place, run, settings_of
+from node.cli.framework.output import as_dict
+from node.cli.framework.session import current_output, parse_place, run
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
@@ -34,10 +34,7 @@ def command() -> None:
 @queue_or_subscription_arguments
 @click.option("--partition", type=click.IntRange(0), help="Show only this partition.")
 @click.option("--session", "session_id", default="", help="Show only this session.")
-@click.pass_context
-def list_leases(
-    ctx: click.Context, topic: str, subscription: str, partition: int | None, session_id: str
-) -> None:
+def list_leases(topic: str, subscription: str, partition: int | None, session_id: str) -> None:
     """List the leases of a queue subscription by partition.
 
     A lease without an expiry lasts until its session ends.
@@ -48,8 +45,8 @@ def list_leases(
             topic, subscription, partition=partition, session_id=session_id
         )
 
-    leases = run(ctx, work)
-    output = Output(settings_of(ctx).output)
+    leases = run(work)
+    output = current_output()
     make = _row if output.form == "table" else as_dict
     output.items([make(lease) for lease in leases], _COLUMNS)
 
@@ -58,10 +55,7 @@ def list_leases(
 @subscription_arguments
 @click.argument("leases", nargs=-1, metavar="[PARTITION:LEASE]...")
 @click.option("--session", "session_id", default="", help="Release all leases of this session.")
-@click.pass_context
-def release(
-    ctx: click.Context, topic: str, subscription: str, leases: tuple[str, ...], session_id: str
-) -> None:
+def release(topic: str, subscription: str, leases: tuple[str, ...], session_id: str) -> None:
     """Release leases for immediate redelivery.
 
     This does not count as a failed attempt. The previous consumer is not interrupted; it detects
@@ -74,7 +68,7 @@ def release(
     async def work(client: Client) -> int:
         return await client.admin.release_leases(topic, subscription, wanted, session_id=session_id)
 
-    Output(settings_of(ctx).output).one({"released_records": run(ctx, work, changes=True)})
+    current_output().one({"released_records": run(work, changes=True)})
 
 
 def _row(lease: pb.LeaseInfo) -> dict[str, Any]:

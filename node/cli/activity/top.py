@@ -14,8 +14,8 @@ import click
 from node.cli.activity.lag import summed
 from node.cli.completion import complete_topic
 from node.cli.framework.numbers import Seconds
-from node.cli.framework.output import ItemPrinter, Output, json_line, shown_bytes
-from node.cli.framework.session import run, settings_of
+from node.cli.framework.output import ItemPrinter, json_line, shown_bytes
+from node.cli.framework.session import current_output, current_settings, run
 from quorumq import Client
 from quorumq.errors import NotFound
 from quorumq.v1 import admin_pb2 as pb
@@ -62,19 +62,16 @@ Looks = dict[tuple[str, str], Look]
     help="Refresh interval, in seconds or with a unit.",
 )
 @click.option("--count", "times", type=click.IntRange(1), help="Exit after this many refreshes.")
-@click.pass_context
-def command(
-    ctx: click.Context, topics: tuple[str, ...], interval_s: float, times: int | None
-) -> None:
+def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> None:
     """Show live throughput and backlog, busiest topics first, until interrupted.
 
     Without TOPICS, the first 100 topics by name are shown. Subscriptions appear below their topic.
     """
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     printer = ItemPrinter[dict[str, Any]](output.form, lambda row: json_line(row).encode())
 
     async def work(client: Client) -> None:
-        if settings_of(ctx).timeout_s < _REQUESTS * _WITHOUT_LEADER_S:
+        if current_settings().timeout_s < _REQUESTS * _WITHOUT_LEADER_S:
             client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
         chosen = topics or [one.name for one in await client.admin.list_topics()][:TOPICS_MAX]
         next_at = monotonic() + interval_s
@@ -96,7 +93,7 @@ def command(
                 break
 
     try:
-        run(ctx, work)
+        run(work)
     finally:
         printer.end()
 

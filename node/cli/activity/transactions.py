@@ -15,7 +15,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.admin_pb2 import PartitionTransaction, SubscriptionPartition
 
@@ -67,11 +67,9 @@ def command() -> None:
 )
 @click.option("--prefix", default="", help="List only transactional ids with this prefix.")
 @click.option("--all", "include_idle", is_flag=True, help="Also list idle transactional ids.")
-@click.pass_context
-def list_transactions(ctx: click.Context, older_than: int, prefix: str, include_idle: bool) -> None:
+def list_transactions(older_than: int, prefix: str, include_idle: bool) -> None:
     """List the transactions that have not ended in all their partitions, oldest first."""
     found = run(
-        ctx,
         lambda client: client.admin.list_transactions(
             prefix=prefix, older_than_ms=older_than, include_idle=include_idle
         ),
@@ -79,7 +77,7 @@ def list_transactions(ctx: click.Context, older_than: int, prefix: str, include_
     rows = sorted(map(_as_dict, found.transactions), key=lambda row: -row.get("age_ms", -1))
     for row in rows:
         del row["participants"]  # Only a description has them.
-    Output(settings_of(ctx).output).items(rows, _COLUMNS)
+    current_output().items(rows, _COLUMNS)
     if count := found.unavailable_coordinators:
         text = f"the list is incomplete, because {count} of the coordinators did not answer"
         raise failures.CommandFailed("NO_LEADER", text)
@@ -87,21 +85,19 @@ def list_transactions(ctx: click.Context, older_than: int, prefix: str, include_
 
 @command.command("describe")
 @_with_target
-@click.pass_context
-def describe(ctx: click.Context, /, transaction: str | None, **target: Any) -> None:
+def describe(transaction: str | None, **target: Any) -> None:
     """Show a transaction and its partitions.
 
     TRANSACTION has the form PRODUCER-NUMBER, and is known until it has ended in all partitions.
     """
     _name(transaction, target["transactional_id"])
-    _show(ctx, run(ctx, lambda client: client.admin.describe_transaction(transaction, **target)))
+    _show(run(lambda client: client.admin.describe_transaction(transaction, **target)))
 
 
 @command.command("abort")
 @_with_target
 @yes_option
-@click.pass_context
-def abort(ctx: click.Context, /, transaction: str | None, yes: bool, **target: Any) -> None:
+def abort(transaction: str | None, yes: bool, **target: Any) -> None:
     """Abort an open transaction.
 
     Its records are discarded, those behind them are delivered, and the queue records that it has
@@ -110,9 +106,9 @@ def abort(ctx: click.Context, /, transaction: str | None, yes: bool, **target: A
     name = _name(transaction, target["transactional_id"])
     confirm(yes, "aborting a transaction", f"Abort {name}?")
     aborted = run(
-        ctx, lambda client: client.admin.abort_transaction(transaction, **target), changes=True
+        lambda client: client.admin.abort_transaction(transaction, **target), changes=True
     )
-    _show(ctx, aborted)
+    _show(aborted)
 
 
 def show_open(output: Output, found: Iterable[PartitionTransaction], title: str) -> None:
@@ -143,8 +139,8 @@ def _as_dict(info: pb.TransactionInfo) -> dict[str, Any]:
     return row
 
 
-def _show(ctx: click.Context, info: pb.TransactionInfo) -> None:
-    output, shown = Output(settings_of(ctx).output), _as_dict(info)
+def _show(info: pb.TransactionInfo) -> None:
+    output, shown = current_output(), _as_dict(info)
     if output.form != "table":
         output.one(shown)
         return

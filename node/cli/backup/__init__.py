@@ -1,1 +1,1 @@
-"""Backups. `service/` runs in the nodes; the other modules run in `quorumq backup`."""
+"""Implements `quorumq backup`. The calls that it makes are served by `node.api.backup`."""

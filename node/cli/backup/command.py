@@ -26,8 +26,8 @@ from node.cli.backup.verify import verify
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import ByteSize
-from node.cli.framework.output import Output, shown_bytes, shown_time
-from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.cli.framework.output import shown_bytes, shown_time
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.store.metadata.topics.model import is_topic_name
 from quorumq import Client
 
@@ -81,14 +81,7 @@ def command() -> None:
 @command.command("create")
 @_store_options
 @_rate_option("32MiB")
-@click.pass_context
-def create_backup(
-    ctx: click.Context,
-    location: str,
-    s3_endpoint: str | None,
-    s3_ca_file: Path | None,
-    rate: int | None,
-) -> None:
+def create_backup(rate: int | None, **store_options: Any) -> None:
     """Back up the cluster.
 
     Only what STORE lacks is transferred, so running the command again resumes it.
@@ -101,28 +94,21 @@ def create_backup(
             return await creation.run(), creation
 
     with _as_command_failure():
-        store = open_store(location, s3_endpoint, s3_ca_file, may_be_new=True)
-        backup, creation = run(ctx, work)
+        store = open_store(**store_options, may_be_new=True)
+        backup, creation = run(work)
     result = {**_summary(backup), "written_bytes": creation.written_bytes}
-    _show_with_omissions(ctx, result, creation.left_out)
+    _show_with_omissions(result, creation.left_out)
 
 
 @command.command("list")
 @_store_options
 @_backup_option
-@click.pass_context
-def list_backups(
-    ctx: click.Context,
-    location: str,
-    s3_endpoint: str | None,
-    s3_ca_file: Path | None,
-    backup_id: str | None,
-) -> None:
+def list_backups(backup_id: str | None, **store_options: Any) -> None:
     """List the complete backups, or with --backup the topics of one."""
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     items: list[dict[str, Any]] = []
     with _as_command_failure():
-        store = open_store(location, s3_endpoint, s3_ca_file)
+        store = open_store(**store_options)
         if backup_id:
             keys = ["name", "partitions", "records", "size_bytes"]
             for topic in manifest.read_manifest(store, backup_id).topics:
@@ -147,15 +133,7 @@ def list_backups(
 @_store_options
 @_backup_option
 @click.option("--offline", is_flag=True, help="Do not compare the backup with a cluster.")
-@click.pass_context
-def verify_backup(
-    ctx: click.Context,
-    location: str,
-    s3_endpoint: str | None,
-    s3_ca_file: Path | None,
-    backup_id: str | None,
-    offline: bool,
-) -> None:
+def verify_backup(backup_id: str | None, offline: bool, **store_options: Any) -> None:
     """Read a whole backup and check that it is intact and complete.
 
     This needs no cluster. If the backup's cluster is reachable, its catalog is compared too.
@@ -166,22 +144,21 @@ def verify_backup(
             await verify(store, backup, backup.topics, progress)
 
     with _as_command_failure():
-        store = open_store(location, s3_endpoint, s3_ca_file)
+        store = open_store(**store_options)
         backup = reader.find_backup(store, backup_id, [])
         asyncio.run(work())
         catalog = reader.read_catalog(store, backup)
-        live = None if offline else _live_catalog(ctx, backup)
+        live = None if offline else _live_catalog(backup)
         if live is not None:
             inventory.check_against_cluster(backup, catalog, live.rows)
     result = {**_summary(backup), "intact": True, "compared_with_cluster": live is not None}
-    _show_with_omissions(ctx, result, inventory.left_out(catalog))
+    _show_with_omissions(result, inventory.left_out(catalog))
 
 
-def _live_catalog(ctx: click.Context, backup: Manifest) -> ClusterCatalog | None:
+def _live_catalog(backup: Manifest) -> ClusterCatalog | None:
     """Returns None, with a warning, unless the backup's own cluster answers."""
     try:
         live = run(
-            ctx,
             lambda client: BackupCalls(client).steady_catalog(),
             connect_timeout_s=_COMPARISON_CONNECT_S,
         )
@@ -216,18 +193,14 @@ def _live_catalog(ctx: click.Context, backup: Manifest) -> ClusterCatalog | None
     help="Remove retention_ms from the restored topics, so that old records do not expire.",
 )
 @_rate_option("32MiB with --topic, otherwise 0")
-@click.pass_context
 def restore_backup(
-    ctx: click.Context,
-    location: str,
-    s3_endpoint: str | None,
-    s3_ca_file: Path | None,
     backup_id: str | None,
     topics: tuple[str, ...],
     new_name: str | None,
     replication_factor: int | None,
     clear_retention: bool,
     rate: int | None,
+    **store_options: Any,
 ) -> None:
     """Restore a backup into a cluster without topics, or single topics into any cluster.
 
@@ -255,25 +228,24 @@ def restore_backup(
             return await restore.run(), restore.warnings
 
     with _as_command_failure(if_damaged="`quorumq backup list` shows other backups for --backup"):
-        store = open_store(location, s3_endpoint, s3_ca_file)
+        store = open_store(**store_options)
         backup = reader.find_backup(store, backup_id, list(names))
         if backup_id is None:
             reader.check_unambiguous(store, backup, list(names))
         print(f"backup {backup.backup_id} of {shown_time(backup.began_at_ms)}", file=sys.stderr)
-        restored, warnings = run(ctx, work, changes=True)
+        restored, warnings = run(work, changes=True)
     for warning in warnings:
         failures.warn(warning)
-    _show_restored(ctx, restored)
+    _show_restored(restored)
 
 
 @command.command("abort")
 @click.option("--topic", "topics", multiple=True, help="Discard only this topic. Repeatable.")
 @yes_option
-@click.pass_context
-def abort_restore(ctx: click.Context, topics: tuple[str, ...], yes: bool) -> None:
+def abort_restore(topics: tuple[str, ...], yes: bool) -> None:
     """Discard the hidden topics of unfinished restores."""
     names = {_full_name(name) for name in topics}
-    hidden = run(ctx, lambda client: unfinished_topics(BackupCalls(client)))
+    hidden = run(lambda client: unfinished_topics(BackupCalls(client)))
     if unknown := names - {topic.name for topic in hidden}:
         raise failures.CommandFailed("TOPIC_NOT_FOUND", f"{min(unknown)} is not being restored")
     hidden = [topic for topic in hidden if not names or topic.name in names]
@@ -285,8 +257,8 @@ def abort_restore(ctx: click.Context, topics: tuple[str, ...], yes: bool) -> Non
     if hidden:
         listed = ", ".join(topic.name for topic in hidden)
         confirm(yes, "aborting a restore", f"Discard what has been restored of {listed}?")
-        run(ctx, work, changes=True)
-    _show(ctx, {"discarded": [topic.name for topic in hidden]})
+        run(work, changes=True)
+    _show({"discarded": [topic.name for topic in hidden]})
 
 
 @command.command("prune")
@@ -297,23 +269,15 @@ def abort_restore(ctx: click.Context, topics: tuple[str, ...], yes: bool) -> Non
 @click.option("--backup", "named", metavar="ID", multiple=True, help="Remove it. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
 @yes_option
-@click.pass_context
 def prune_backups(
-    ctx: click.Context,
-    location: str,
-    s3_endpoint: str | None,
-    s3_ca_file: Path | None,
-    keep: int | None,
-    named: tuple[str, ...],
-    dry_run: bool,
-    yes: bool,
+    keep: int | None, named: tuple[str, ...], dry_run: bool, yes: bool, **store_options: Any
 ) -> None:
     """Remove backups, and the files that no other backup needs. This needs no cluster.
 
     Without --keep and --backup, only what interrupted backups have left is removed.
     """
     with _as_command_failure():
-        store = open_store(location, s3_endpoint, s3_ca_file)
+        store = open_store(**store_options)
         if not manifest.backup_ids(store) and not store.files(manifest.BLOBS):
             raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backups")
         if dry_run or not yes:
@@ -324,7 +288,7 @@ def prune_backups(
         if not dry_run:
             plan = asyncio.run(prune(store, keep, named))
     removed = {"removed_backups": plan.backup_ids, "removed_files": len(plan.files)}
-    _show(ctx, {**removed, "freed_bytes": sum(plan.files.values()), "dry_run": dry_run})
+    _show({**removed, "freed_bytes": sum(plan.files.values()), "dry_run": dry_run})
 
 
 @contextmanager
@@ -388,19 +352,19 @@ def _summary(backup: Manifest) -> dict[str, Any]:
     }
 
 
-def _show(ctx: click.Context, item: dict[str, Any]) -> None:
-    output = Output(settings_of(ctx).output)
+def _show(item: dict[str, Any]) -> None:
+    output = current_output()
     output.one(_for_people(item) if output.form == "table" else item)
 
 
-def _show_with_omissions(ctx: click.Context, item: dict[str, Any], left_out: list[str]) -> None:
+def _show_with_omissions(item: dict[str, Any], left_out: list[str]) -> None:
     for omission in left_out:
         failures.warn(f"not in the backup: {omission}")
-    is_table = Output(settings_of(ctx).output).form == "table"
-    _show(ctx, {**item, "left_out": len(left_out) if is_table else left_out})
+    is_table = current_output().form == "table"
+    _show({**item, "left_out": len(left_out) if is_table else left_out})
 
 
-def _show_restored(ctx: click.Context, topics: list[RestoredTopic]) -> None:
+def _show_restored(topics: list[RestoredTopic]) -> None:
     keys = ("name", "partitions", "replication_factor", "records", "result")
     rows = (
         (
@@ -410,7 +374,7 @@ def _show_restored(ctx: click.Context, topics: list[RestoredTopic]) -> None:
         for topic in topics
     )
     items = [dict(zip(keys, row, strict=True)) for row in rows]
-    Output(settings_of(ctx).output).items(items, [(key.replace("_", " "), key) for key in keys])
+    current_output().items(items, [(key.replace("_", " "), key) for key in keys])
 
 
 def _plain_key(key: str) -> str:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from typing import NoReturn
 
 from node.base.rpc.readable_names import readable
 
@@ -45,14 +44,14 @@ _OF_REASON = {
 
 
 def exit_code_of(reason: str) -> int:
-    """For a reason of errors.proto, without its REASON_."""
+    """Returns the exit code for a reason of errors.proto, given without its prefix REASON_."""
     if reason in _OF_REASON:
         return _OF_REASON[reason]
     return NOT_FOUND if reason.endswith("_NOT_FOUND") else REFUSED
 
 
 class CommandFailed(Exception):
-    """What a command raises when it knows what to say."""
+    """Ends a command with an error message and an exit code."""
 
     def __init__(self, reason: str, message: str, *, exit_code: int | None = None) -> None:
         super().__init__(f"{reason}: {message}")
@@ -67,17 +66,12 @@ def bad_input(message: str) -> CommandFailed:
 
 
 def tell(reason: str, message: str) -> None:
-    """One line on standard error, whatever the message holds."""
-    with contextlib.suppress(OSError):  # of a full disk: the exit code still tells
+    """Prints an error as a single line on standard error."""
+    with contextlib.suppress(OSError):  # If the disk is full, the exit code reports the failure.
         print(f"error: {reason}: {' '.join(readable(message).split())}", file=sys.stderr)
 
 
 def warn(message: str) -> None:
-    """What was asked is done, but perhaps it is not what was meant."""
+    """Prints a warning on standard error."""
     with contextlib.suppress(OSError):
         print(f"warning: {readable(message)}", file=sys.stderr)
-
-
-def fail(reason: str, message: str, exit_code: int) -> NoReturn:
-    tell(reason, message)
-    sys.exit(exit_code)

@@ -260,4 +260,4 @@ def _look_up(ask: Callable[[Client], Awaitable[str | None]]) -> str | None:
                 return await ask(client)
         return None
 
-    return run(click.get_current_context(), work)
+    return run(work)

@@ -1,5 +1,4 @@
-"""What every command does that talks to a cluster: connect, run, and say in one line what went
-wrong."""
+"""Connects a command to the cluster, runs it, and reports a failure in one line."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ import uvloop
 
 from node.cli.framework import failures, signals
 from node.cli.framework.global_options import GlobalOptions
-from node.cli.framework.output import shown_name
+from node.cli.framework.output import Output, shown_name
 from node.cli.framework.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
 from quorumq.errors import ACCESS_ERRORS, QuorumqError, TlsMismatch, Unavailable
@@ -24,34 +23,41 @@ T = TypeVar("T")
 
 _CONNECT_TIMEOUT_S = 10.0
 _TARGET = "quorumq.target"
-# Reasons of the client library that mean: no answer. What they make of it depends on the command.
+# With these reasons no response arrived, so a change may or may not have been made.
 _NO_ANSWER = ("TIMEOUT", "DELIVERY_TIMEOUT", "CONNECTION_LOST", "OUTCOME_UNKNOWN", "UNSPECIFIED")
 _UNAVAILABLE = ("UNREACHABLE", "UNAVAILABLE", "BUFFER_FULL", "NOT_SENT")
 
 
-def settings_of(ctx: click.Context) -> GlobalOptions:
-    assert isinstance(ctx.obj, GlobalOptions)
-    return ctx.obj
+def current_settings() -> GlobalOptions:
+    """Returns the global options of the running command."""
+    return click.get_current_context().ensure_object(GlobalOptions)
 
 
-def target_of(ctx: click.Context) -> ClusterTarget:
+def current_output() -> Output:
+    return Output(current_settings().output)
+
+
+def current_target() -> ClusterTarget:
     """Resolves the servers and credentials once, so that a password is asked for only once."""
-    if _TARGET not in ctx.meta:
-        ctx.meta[_TARGET] = resolve(settings_of(ctx))
-    target: ClusterTarget = ctx.meta[_TARGET]
+    meta = click.get_current_context().meta
+    if _TARGET not in meta:
+        meta[_TARGET] = resolve(current_settings())
+    target: ClusterTarget = meta[_TARGET]
     return target
 
 
 def run(
-    ctx: click.Context,
     work: Callable[[Client], Awaitable[T]],
     *,
     changes: bool = False,
     connect_timeout_s: float = _CONNECT_TIMEOUT_S,
 ) -> T:
-    """`changes`: without an answer it may have been done. SIGTERM ends it as Ctrl-C does. Raises
-    CommandFailed, click.Abort."""
-    settings = settings_of(ctx)
+    """Runs `work` with a connected client. Raises CommandFailed or click.Abort.
+
+    `changes` marks work that modifies the cluster, so that a lost response means an unknown
+    outcome. SIGTERM has the same effect as Ctrl-C.
+    """
+    settings = current_settings()
 
     async def connected(target: ClusterTarget) -> T:
         try:
@@ -72,7 +78,7 @@ def run(
                 return await work(client)
 
     try:
-        return uvloop.run(connected(target_of(ctx)))
+        return uvloop.run(connected(current_target()))
     except asyncio.CancelledError:
         raise click.Abort from None
     except QuorumqError as error:
@@ -85,8 +91,10 @@ def run(
 
 @contextmanager
 def _ended_by_sigterm() -> Iterator[None]:
-    """As by Ctrl-C, which is ignored by what scripts run in the background. A second one kills: the
-    first has to wait while nobody takes our output."""
+    """Cancels the command on SIGTERM, because background jobs of scripts ignore Ctrl-C.
+
+    A second SIGTERM kills the process, which may be blocked on writing its output.
+    """
     task = asyncio.current_task()
     assert task is not None
 
@@ -102,7 +110,7 @@ def _ended_by_sigterm() -> Iterator[None]:
 
 
 def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
-    said = error.message  # mostly names the first one itself
+    said = error.message  # It usually includes the first violation.
     violations = "; ".join(f"{name}: {what}" for name, what in error.violations if what not in said)
     message = f"{error.message} ({violations})" if violations else error.message
     reason, code = error.reason, None
@@ -111,7 +119,7 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
     elif error.reason in _NO_ANSWER:
         unknown = changes and not error.outcome_known
         code = failures.OUTCOME_UNKNOWN if unknown else failures.UNAVAILABLE
-        if reason == "OUTCOME_UNKNOWN" and not unknown:  # there is no outcome: it only looked
+        if reason == "OUTCOME_UNKNOWN" and not unknown:  # A query has no outcome.
             reason = "UNAVAILABLE"
     elif isinstance(error, ACCESS_ERRORS) and changes and not error.outcome_known:
         code = failures.OUTCOME_UNKNOWN
@@ -122,7 +130,7 @@ yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmati
 
 
 def confirm(yes: bool, doing: str, question: str) -> None:
-    """Of a person, or with --yes of nobody. Raises click.Abort, click.UsageError."""
+    """Asks the user unless --yes was given. Raises click.Abort or click.UsageError."""
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError(f"{doing} without a terminal needs --yes")
@@ -130,7 +138,7 @@ def confirm(yes: bool, doing: str, question: str) -> None:
 
 
 def parse_pairs(pairs: tuple[str, ...], *, option: str) -> list[tuple[str, str]]:
-    """NAME=VALUE each. Raises click.BadParameter."""
+    """Parses NAME=VALUE arguments. Raises click.BadParameter."""
     parsed = []
     for pair in pairs:
         name, equals, value = pair.partition("=")
@@ -141,7 +149,7 @@ def parse_pairs(pairs: tuple[str, ...], *, option: str) -> list[tuple[str, str]]
 
 
 def parse_place(text: str, *, form: str) -> tuple[int, int]:
-    """Two numbers. Raises click.BadParameter."""
+    """Parses PARTITION:NUMBER. Raises click.BadParameter."""
     partition, _, number = text.partition(":")
     if not (partition.isdecimal() and number.isdecimal()):
         raise click.BadParameter(f"{text!r} is not {form}, as in 0:17")
@@ -149,7 +157,7 @@ def parse_place(text: str, *, form: str) -> tuple[int, int]:
 
 
 def options(*decorators: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Several decorators as one."""
+    """Combines several decorators into one."""
 
     def apply(command: Any) -> Any:
         for decorator in reversed(decorators):

@@ -11,7 +11,7 @@ import click
 from cluster.tasks import TaskGroup
 from node.cli.framework import failures
 from node.cli.framework.numbers import Seconds
-from node.cli.framework.session import failed, run, settings_of
+from node.cli.framework.session import current_settings, failed, run
 from node.cli.messages.read import MESSAGE_BYTES_MAX, VALUE, Printer
 from node.cli.messages.record_process import execute, execute_and_diagnose, may_overflow_arguments
 from node.cli.resources.subscriptions import queue_or_subscription_arguments
@@ -69,10 +69,7 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
     " \"region = 'eu'\". The others stay for other consumers.",
 )
 @click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
-@click.pass_context
 def command(
-    ctx: click.Context,
-    /,
     topic: str,
     subscription: str,
     ack: str,
@@ -101,7 +98,7 @@ def command(
     Unsettled records are released on exit, which does not count as a failed attempt.
     """
     _check_exec(executed, ack)
-    settings = settings_of(ctx)
+    settings = current_settings()
 
     async def work(client: Client) -> None:
         # Nobody else waits for what this one would hold in advance.
@@ -127,7 +124,7 @@ def command(
                 finally:
                     printer.end()
 
-    run(ctx, work, changes=True)
+    run(work, changes=True)
 
 
 def _check_exec(executed: str | None, ack: str) -> None:

@@ -13,8 +13,16 @@ from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths,
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import Output, as_dict, record_dict, shown_time
-from node.cli.framework.session import confirm, options, parse_place, run, settings_of, yes_option
+from node.cli.framework.output import as_dict, record_dict, shown_time
+from node.cli.framework.session import (
+    confirm,
+    current_output,
+    current_settings,
+    options,
+    parse_place,
+    run,
+    yes_option,
+)
 from node.cli.messages.read import MESSAGE_BYTES_MAX
 from node.cli.nodes.operations import operate, wait_option
 from quorumq import Client, Reader, Record
@@ -96,8 +104,7 @@ async def _warn_of_delays(client: Client, topic: str) -> bool:
     show_default=True,
     help="Maximum number of dead letters to show.",
 )
-@click.pass_context
-def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None:
+def list_letters(dead_letter_topic: str, count: int) -> None:
     """List unsettled dead letters with their source and failure reason."""
 
     async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
@@ -108,7 +115,7 @@ def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None
             dead_letter_topic,
             follow=False,
             max_message_bytes=MESSAGE_BYTES_MAX,
-            timeout_ms=int(settings_of(ctx).timeout_s * 1000),
+            timeout_ms=int(current_settings().timeout_s * 1000),
         )
         if (listing := await _unsettled(client, dead_letter_topic, count)) is None:
             return await _read_all(reader(), count)
@@ -126,8 +133,8 @@ def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None
                         break
         return rows, others
 
-    output = Output(settings_of(ctx).output)
-    rows, others = run(ctx, work)
+    output = current_output()
+    rows, others = run(work)
     if others:
         ended = f". The search ended after {count} of them, see --count" if others == count else ""
         failures.warn(
@@ -220,8 +227,7 @@ def _death_notes(record: Record) -> dict[str, Any]:
     help="Stop at the end of the page that reaches this many records.",
 )
 @click.option("--page-token", default="", help="Continue the summary that printed this token.")
-@click.pass_context
-def summary(ctx: click.Context, dead_letter_topic: str, max_records: int, page_token: str) -> None:
+def summary(dead_letter_topic: str, max_records: int, page_token: str) -> None:
     """Count unsettled dead letters by source and failure reason."""
 
     async def work(client: Client) -> pb.SummarizeDeadLettersResponse:
@@ -230,8 +236,8 @@ def summary(ctx: click.Context, dead_letter_topic: str, max_records: int, page_t
             dead_letter_topic, max_records=max_records, page_token=page_token
         )
 
-    response = run(ctx, work)
-    output = Output(settings_of(ctx).output)
+    response = run(work)
+    output = current_output()
     if output.form != "table":
         output.one(as_dict(response))
         return
@@ -278,23 +284,13 @@ def summary(ctx: click.Context, dead_letter_topic: str, max_records: int, page_t
 @_dry_run
 @yes_option
 @wait_option
-@click.pass_context
-def redrive(
-    ctx: click.Context,
-    /,
-    dead_letter_topic: str,
-    rate: int | None,
-    dry_run: bool,
-    yes: bool,
-    wait: bool,
-    **filters: Any,
-) -> None:
+def redrive(**given: Any) -> None:
     """Return unsettled dead letters to their source subscriptions.
 
     Each record is requeued once with its failure count reset, and is removed from the dead-letter
     topic. Other subscriptions do not receive it. Use `quorumq cluster cancel` to stop a redrive.
     """
-    _move(ctx, dead_letter_topic, filters, rate=rate, dry_run=dry_run, yes=yes, wait=wait)
+    _move(**given)
 
 
 @command.command("purge")
@@ -303,41 +299,31 @@ def redrive(
 @_dry_run
 @yes_option
 @wait_option
-@click.pass_context
-def purge(
-    ctx: click.Context,
-    /,
-    dead_letter_topic: str,
-    dry_run: bool,
-    yes: bool,
-    wait: bool,
-    **filters: Any,
-) -> None:
+def purge(**given: Any) -> None:
     """Delete dead letters, including settled ones that are still stored."""
-    _move(ctx, dead_letter_topic, filters, dry_run=dry_run, discard=True, yes=yes, wait=wait)
+    _move(discard=True, **given)
 
 
-def _confirm_move(ctx: click.Context, topic: str, *, discard: bool, yes: bool) -> None:
+def _confirm_move(topic: str, *, discard: bool, yes: bool) -> None:
     """A purge always needs consent. A redrive asks only at a terminal, about live messages."""
     doing, is_terminal = "deleting dead letters", sys.stdin.isatty()
     if discard and not is_terminal:
         confirm(yes, doing, "")  # The usage error must not depend on a connection.
-    is_delayed = run(ctx, lambda client: _warn_of_delays(client, topic))
+    is_delayed = run(lambda client: _warn_of_delays(client, topic))
     if is_terminal and (discard or is_delayed):
         risk = ", which may be live messages" if is_delayed else ""
         confirm(yes, doing, f"{'Delete' if discard else 'Redrive'} dead letters of {topic}{risk}?")
 
 
 def _move(
-    ctx: click.Context,
     dead_letter_topic: str,
-    filters: dict[str, Any],
     *,
     rate: int | None = None,
     dry_run: bool,
     discard: bool = False,
     yes: bool,
     wait: bool,
+    **filters: Any,
 ) -> None:
     for name in ("topic", "subscription", "reason"):
         if filters[name] == "":  # on the wire this means all of them
@@ -348,7 +334,7 @@ def _move(
         raise click.UsageError("--subscription needs --topic: each topic has its own")
     key = filters["key"]
     records = [parse_place(text, form="PARTITION:OFFSET") for text in filters["records"]]
-    _confirm_move(ctx, dead_letter_topic, discard=discard, yes=yes or dry_run)
+    _confirm_move(dead_letter_topic, discard=discard, yes=yes or dry_run)
 
     async def start(client: Client) -> pb.Operation:
         return await client.admin.redrive(
@@ -370,4 +356,4 @@ def _move(
     if dry_run:
         verb = "deleted" if discard else "redriven"
         print(f"dry run: matching dead letters are counted, and none is {verb}", file=sys.stderr)
-    operate(ctx, start, wait=wait)
+    operate(start, wait=wait)

@@ -15,8 +15,8 @@ from node.cli.completion import complete_exchange
 from node.cli.framework import failures, typed_pairs
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds
-from node.cli.framework.output import Output, enum_name
-from node.cli.framework.session import failed, run, settings_of
+from node.cli.framework.output import enum_name
+from node.cli.framework.session import current_output, failed, run
 from node.cli.messages.lines import lines
 from node.cli.messages.text_encoding import encoding_option
 from quorumq import Client, QuorumqError
@@ -60,10 +60,7 @@ _BATCH_BYTES = 256 << 10
     help="How lines are read, as in `quorumq produce`.",
 )
 @encoding_option
-@click.pass_context
-def publish(
-    ctx: click.Context, /, exchange: str, file: str, namespace: str, mandatory: bool, **given: Any
-) -> None:
+def publish(exchange: str, file: str, namespace: str, mandatory: bool, **given: Any) -> None:
     """Publish each line of FILE, or of standard input, through EXCHANGE.
 
     The exchange '' routes to the queue that --routing-key names. The command prints how many
@@ -83,12 +80,12 @@ def publish(
         await publisher.run(lines(file, input_format, encoding))
         return publisher
 
-    done = run(ctx, work, changes=True)
+    done = run(work, changes=True)
     queues = dict(sorted(done.by_queue.items()))
     summary = {"messages": done.published, "unrouted": done.unrouted, "queues": queues}
     if done.refused_copies:
         summary["refused"] = dict(sorted(done.refused_by_queue.items()))
-    Output(settings_of(ctx).output).one(summary)
+    current_output().one(summary)
     if done.refused_copies:
         sys.stdout.flush()
         reasons = f" ({', '.join(sorted(done.reasons))})" if done.reasons else ""

@@ -18,8 +18,15 @@ from cluster.tasks import TaskGroup
 from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.numbers import FiniteRange, Milliseconds
-from node.cli.framework.output import Output, shown_bytes
-from node.cli.framework.session import failed, options, parse_pairs, run, settings_of
+from node.cli.framework.output import shown_bytes
+from node.cli.framework.session import (
+    current_output,
+    current_settings,
+    failed,
+    options,
+    parse_pairs,
+    run,
+)
 from node.cli.messages.lines import lines
 from node.cli.messages.produce_input import (
     JsonLineSender,
@@ -194,10 +201,7 @@ _delivery = options(
 @click.option(
     "--progress/--no-progress", default=None, help="Show the progress. Default: only on a terminal."
 )
-@click.pass_context
 def command(
-    ctx: click.Context,
-    /,
     topic: str,
     file: str,
     key: str | None,
@@ -227,10 +231,10 @@ def command(
         shows_progress=sys.stderr.isatty() if progress is None else progress,
         **given,
     )
-    timeout_ms = int(settings_of(ctx).timeout_s * 1000)
+    timeout_ms = int(current_settings().timeout_s * 1000)
 
     sent, seconds = run(
-        ctx, lambda client: _produce(client, topic, file, wanted, timeout_ms), changes=True
+        lambda client: _produce(client, topic, file, wanted, timeout_ms), changes=True
     )
     shown = {
         "topic": topic,
@@ -239,7 +243,7 @@ def command(
         "seconds": round(seconds, 3),
         "records_per_s": round(sent.records / max(seconds, 0.001)),
     }
-    Output(settings_of(ctx).output).one(shown)
+    current_output().one(shown)
 
 
 async def _produce(

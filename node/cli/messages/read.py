@@ -14,7 +14,7 @@ from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.jms_bodies import readable_value
 from node.cli.framework.output import ItemPrinter, json_line, record_dict, shown
-from node.cli.framework.session import failed, run, settings_of
+from node.cli.framework.session import current_settings, failed, run
 from quorumq import Client, ConsumedRecord, Record, Start, Time
 from quorumq.errors import Corrupt, RecordTooLarge
 
@@ -91,10 +91,7 @@ def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
     help="Compare the start time with producer timestamps instead of append times.",
 )
 @click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
-@click.pass_context
 def command(
-    ctx: click.Context,
-    /,
     topic: str,
     start: Start,
     partitions: tuple[int, ...],
@@ -108,7 +105,7 @@ def command(
     The table format prints one line per record: partition:offset, key and value, separated by tabs.
     Unreadable records are reported on standard error and skipped, and the exit code is nonzero.
     """
-    settings = settings_of(ctx)
+    settings = current_settings()
     printer = Printer(VALUE if value_only else settings.output)
 
     async def work(client: Client) -> failures.CommandFailed | None:
@@ -142,11 +139,11 @@ def command(
 
     try:
         with one_start_for_all(partitions):
-            trouble = run(ctx, work)
+            trouble = run(work)
     finally:
         printer.end()
     if trouble is not None:
-        ctx.exit(trouble.exit_code)
+        raise click.exceptions.Exit(trouble.exit_code)
 
 
 VALUE = "value"

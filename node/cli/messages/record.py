@@ -11,8 +11,8 @@ from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.jms_bodies import readable_value
-from node.cli.framework.output import Output, as_dict, record_dict, shown_time
-from node.cli.framework.session import parse_place, run, settings_of
+from node.cli.framework.output import as_dict, record_dict, shown_time
+from node.cli.framework.session import current_output, parse_place, run
 from node.cli.messages.read import parse_start
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client, Start
@@ -54,16 +54,15 @@ def command() -> None:
 @click.argument("partition", type=click.IntRange(0))
 @click.argument("offset", type=click.IntRange(0))
 @click.option("--value", "value_only", is_flag=True, help="Print only the bytes of the value.")
-@click.pass_context
-def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only: bool) -> None:
+def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
     """Show the record at OFFSET of PARTITION."""
 
-    record, entry_id = run(ctx, lambda client: client.admin.get_entry(topic, partition, offset))
+    record, entry_id = run(lambda client: client.admin.get_entry(topic, partition, offset))
     if value_only:
         sys.stdout.buffer.write(record.value or b"")
         return
     shown = record_dict(record)
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     if output.form == "table":
         shown["value"] = readable_value(record)
         shown["timestamp"] = shown_time(record.timestamp_ms)
@@ -105,10 +104,7 @@ def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only:
     show_default=True,
     help="Show at most this many records.",
 )
-@click.pass_context
 def browse(
-    ctx: click.Context,
-    /,
     topic: str,
     subscription: str,
     partition: int | None,
@@ -145,8 +141,8 @@ def browse(
                 break
         return found
 
-    rows = [_browsed_dict(record) for record in run(ctx, work)]
-    Output(settings_of(ctx).output).items(rows, _BROWSE_COLUMNS)
+    rows = [_browsed_dict(record) for record in run(work)]
+    current_output().items(rows, _BROWSE_COLUMNS)
 
 
 def _browsed_dict(browsed: pb.BrowsedRecord) -> dict[str, Any]:
@@ -161,9 +157,7 @@ def _browsed_dict(browsed: pb.BrowsedRecord) -> dict[str, Any]:
 @click.option(
     "--dedup-id", "dedup_ids", multiple=True, help="Cancel the record with this dedup_id."
 )
-@click.pass_context
 def cancel(
-    ctx: click.Context,
     topic: str,
     subscription: str,
     places: tuple[str, ...],
@@ -181,7 +175,7 @@ def cancel(
     async def work(client: Client) -> list[pb.CancelResult]:
         return await client.admin.cancel_records(topic, subscription, wanted, dedup_ids=dedup_ids)
 
-    results = run(ctx, work, changes=True)
-    Output(settings_of(ctx).output).items([as_dict(row) for row in results], _CANCEL_COLUMNS)
+    results = run(work, changes=True)
+    current_output().items([as_dict(row) for row in results], _CANCEL_COLUMNS)
     is_missing = any(row.outcome == SETTLEMENT_OUTCOME_NOT_FOUND for row in results)
     return failures.NOT_FOUND if is_missing else failures.OK

@@ -8,8 +8,8 @@ import click
 
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures
-from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import parse_place, run, settings_of
+from node.cli.framework.output import as_dict
+from node.cli.framework.session import current_output, parse_place, run
 from node.cli.messages.trace_text import trace_lines
 from quorumq.v1 import admin_pb2 as pb
 
@@ -38,10 +38,7 @@ from quorumq.v1 import admin_pb2 as pb
     help="Stop a search at the end of the page that reaches this many records.",
 )
 @click.option("--page-token", default="", help="Continue the search that printed this token.")
-@click.pass_context
 def command(
-    ctx: click.Context,
-    /,
     topic: str,
     position: str | None,
     *,
@@ -66,7 +63,6 @@ def command(
             raise click.UsageError("--partition and --page-token are only for searches")
         partition, offset = parse_place(position, form="PARTITION:OFFSET")
     response = run(
-        ctx,
         lambda client: client.admin.trace(
             topic,
             partition,
@@ -79,7 +75,7 @@ def command(
             page_token=page_token,
         ),
     )
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     if output.form == "table":
         print(*trace_lines(response, is_search=position is None), sep="\n")
     else:

@@ -13,7 +13,7 @@ from node.cli.framework import failures
 from node.cli.framework.configs import config_option, settings_given
 from node.cli.framework.numbers import ByteSize, FiniteRange, Seconds
 from node.cli.framework.output import Output
-from node.cli.framework.session import options, run, settings_of
+from node.cli.framework.session import current_settings, options, run
 from node.cli.messages.read import MESSAGE_BYTES_MAX
 from node.cli.nodes.load_generator import SEQUENCE_BYTES, LoadGenerator, LoadProfile
 from quorumq import Client, QuorumqError
@@ -76,10 +76,7 @@ _load_options = options(
 @config_option(pb.TopicConfig)
 @click.option("--json", "as_json", is_flag=True, help="Same as -o jsonl.")
 @click.option("--nodes-external", hidden=True, help="Former name of --server.")
-@click.pass_context
 def command(
-    ctx: click.Context,
-    /,
     scenario: str,
     partitions: int | None,
     more: tuple[str, ...],
@@ -100,16 +97,16 @@ def command(
     includes the time that a batch was behind schedule.
     """
     if nodes_external:
-        ctx.obj = replace(settings_of(ctx), servers=nodes_external)
-    profile = _profile(scenario, load, settings_of(ctx).timeout_s)
+        click.get_current_context().obj = replace(current_settings(), servers=nodes_external)
+    profile = _profile(scenario, load, current_settings().timeout_s)
     config: dict[str, Any] = {
         "partitions": 3,
         "retention_bytes": _RETENTION_BYTES,
         "retention_ms": _RETENTION_MS,
         **settings_given(pb.TopicConfig, more, {"partitions": partitions}),
     }
-    result = run(ctx, lambda client: benchmark(client, scenario, profile, pb.TopicConfig(**config)))
-    Output("jsonl" if as_json else settings_of(ctx).output).one(result)
+    result = run(lambda client: benchmark(client, scenario, profile, pb.TopicConfig(**config)))
+    Output("jsonl" if as_json else current_settings().output).one(result)
 
 
 def _profile(scenario: str, load: dict[str, Any], timeout_s: float) -> LoadProfile:

@@ -17,7 +17,14 @@ from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_bytes, table
 from node.cli.framework.quantities import shown_duration
-from node.cli.framework.session import confirm, options, run, settings_of, target_of, yes_option
+from node.cli.framework.session import (
+    confirm,
+    current_output,
+    current_target,
+    options,
+    run,
+    yes_option,
+)
 from node.cli.framework.target import ClusterTarget
 from node.cli.nodes import recovery, set_aside
 from node.cli.nodes.operations import operate, show_operation, wait_option
@@ -74,11 +81,10 @@ def command() -> None:
 
 @command.command("status")
 @click.option("--workers", is_flag=True, help="Also list the worker processes of each node.")
-@click.pass_context
-def status(ctx: click.Context, workers: bool) -> None:
+def status(workers: bool) -> None:
     """Show nodes, replica counts and disk space, as reported by the controller leader."""
-    cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
-    output = Output(settings_of(ctx).output)
+    cluster = run(lambda client: _seen(client, current_target()))
+    output = current_output()
     if output.form != "table":
         output.one(as_dict(cluster))
         return
@@ -107,8 +113,7 @@ def status(ctx: click.Context, workers: bool) -> None:
 
 @command.command("health")
 @click.option("--strict", is_flag=True, help="Also exit with code 1 if there are warnings.")
-@click.pass_context
-def health(ctx: click.Context, strict: bool) -> int:
+def health(strict: bool) -> int:
     """Check cluster health; exit with code 1 if unhealthy.
 
     A cluster is healthy when the controller has a leader, every node is reachable with all of its
@@ -118,10 +123,10 @@ def health(ctx: click.Context, strict: bool) -> int:
     Warnings name risks that waiting does not resolve, such as topics with too few replicas to
     survive the failure of a node. They go to standard error.
     """
-    cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
+    cluster = run(lambda client: _seen(client, current_target()))
     problems, seen_by = problems_of(cluster), _viewer(cluster)
     warnings = warnings_of(cluster)
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     if output.form != "table":
         verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
         output.one({**verdict, "seen_by": seen_by})
@@ -135,22 +140,20 @@ def health(ctx: click.Context, strict: bool) -> int:
 
 @command.command("operations")
 @click.option("--running", is_flag=True, help="Show only running operations.")
-@click.pass_context
-def operations(ctx: click.Context, running: bool) -> None:
+def operations(running: bool) -> None:
     """List operations, newest first."""
 
-    found = run(ctx, lambda client: client.admin.list_operations(running_only=running))
+    found = run(lambda client: client.admin.list_operations(running_only=running))
     rows = [as_dict(operation) for operation in found]
-    Output(settings_of(ctx).output).items(rows, _OPERATION_COLUMNS)
+    current_output().items(rows, _OPERATION_COLUMNS)
 
 
 @command.command("cancel")
 @click.argument("operation_id", metavar="OPERATION")
-@click.pass_context
-def cancel(ctx: click.Context, operation_id: str) -> None:
+def cancel(operation_id: str) -> None:
     """Cancel a drain, removal or redrive. Completed steps are not undone."""
-    operation = run(ctx, lambda client: client.admin.cancel_operation(operation_id))
-    show_operation(ctx, operation)
+    operation = run(lambda client: client.admin.cancel_operation(operation_id))
+    show_operation(operation)
 
 
 async def _seen(client: Client, target: ClusterTarget) -> pb.GetClusterResponse:
@@ -358,10 +361,9 @@ def _worker_rows(node: pb.NodeInfo) -> list[list[str]]:
 @_node_id
 @click.argument("peer_endpoint", callback=_parse_endpoint)
 @wait_option
-@click.pass_context
-def add_node(ctx: click.Context, node_id: int, peer_endpoint: str, wait: bool) -> None:
+def add_node(node_id: int, peer_endpoint: str, wait: bool) -> None:
     """Add a running node to the cluster. Other nodes connect to it at PEER_ENDPOINT."""
-    operate(ctx, lambda client: client.admin.add_node(node_id, peer_endpoint), wait=wait)
+    operate(lambda client: client.admin.add_node(node_id, peer_endpoint), wait=wait)
 
 
 @command.command("drain")
@@ -372,14 +374,13 @@ def add_node(ctx: click.Context, node_id: int, peer_endpoint: str, wait: bool) -
     help="Cancel a drain or pending removal and return the node to service.",
 )
 @wait_option
-@click.pass_context
-def drain(ctx: click.Context, node_id: int, cancel: bool, wait: bool) -> None:
+def drain(node_id: int, cancel: bool, wait: bool) -> None:
     """Move all replicas and leaders off a node."""
     if cancel:
-        operation = run(ctx, lambda client: client.admin.drain_node(node_id, cancel=True))
-        show_operation(ctx, operation)
+        operation = run(lambda client: client.admin.drain_node(node_id, cancel=True))
+        show_operation(operation)
         return
-    operate(ctx, lambda client: client.admin.drain_node(node_id), wait=wait)
+    operate(lambda client: client.admin.drain_node(node_id), wait=wait)
 
 
 @command.command("remove-node")
@@ -391,8 +392,7 @@ def drain(ctx: click.Context, node_id: int, cancel: bool, wait: bool) -> None:
 )
 @yes_option
 @wait_option
-@click.pass_context
-def remove_node(ctx: click.Context, node_id: int, force: bool, yes: bool, wait: bool) -> None:
+def remove_node(node_id: int, force: bool, yes: bool, wait: bool) -> None:
     """Remove a drained or dead node from the cluster.
 
     A node is dead after dead_after_ms without contact (30 s by default). The removal is rejected if
@@ -409,7 +409,7 @@ def remove_node(ctx: click.Context, node_id: int, force: bool, yes: bool, wait: 
                 raise
             return error.message
 
-    begun = run(ctx, remove, changes=True)
+    begun = run(remove, changes=True)
     if isinstance(begun, str):
         print(begun, file=sys.stderr)
         confirm(yes, "forcing a removal", f"Remove node {node_id} all the same?")
@@ -419,7 +419,7 @@ def remove_node(ctx: click.Context, node_id: int, force: bool, yes: bool, wait: 
             return begun
         return await client.admin.remove_node(node_id, force=True)
 
-    operate(ctx, start, wait=wait)
+    operate(start, wait=wait)
 
 
 @command.command("move-replica")
@@ -430,10 +430,7 @@ def remove_node(ctx: click.Context, node_id: int, force: bool, yes: bool, wait: 
     click.option("--to", "to_node", type=int, required=True, help="Destination node id."),
 )
 @wait_option
-@click.pass_context
-def move_replica(
-    ctx: click.Context, topic: str, partition: int, from_node: int, to_node: int, wait: bool
-) -> None:
+def move_replica(topic: str, partition: int, from_node: int, to_node: int, wait: bool) -> None:
     """Move a replica of PARTITION of TOPIC to another node."""
 
     def start(client: Client) -> Awaitable[pb.Operation]:
@@ -441,7 +438,7 @@ def move_replica(
             topic, partition, from_node_id=from_node, to_node_id=to_node
         )
 
-    operate(ctx, start, wait=wait)
+    operate(start, wait=wait)
 
 
 @command.command("recover")
@@ -467,9 +464,7 @@ def move_replica(
     help="With --all or --controller, the id of a permanently lost node. Can be repeated.",
 )
 @yes_option
-@click.pass_context
 def recover(
-    ctx: click.Context,
     topic: str | None,
     partition: int | None,
     everything: bool,
@@ -493,7 +488,7 @@ def recover(
     if everything + controller + (topic is not None) != 1:
         raise click.UsageError("give --all, TOPIC, or --controller")
     if everything:
-        _recover_all(ctx, lost_nodes, dry_run=dry_run, yes=yes)
+        _recover_all(lost_nodes, dry_run=dry_run, yes=yes)
         return
     if dry_run:
         raise click.UsageError("--dry-run needs --all")
@@ -520,20 +515,18 @@ def recover(
             rows.append({"partition": number, "leader": leader.node_id})
         return rows
 
-    rows = run(ctx, work, changes=True)
+    rows = run(work, changes=True)
     if not rows:
         failures.warn(f"nothing to recover: all partitions of {topic} have a leader")
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     if topic is None:
         output.items([{"leader": row["leader"]} for row in rows], (("leader", "leader"),))
     else:
         output.items(rows, (("partition", "partition"), ("leader", "leader")))
 
 
-def _recover_all(
-    ctx: click.Context, lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool
-) -> None:
-    target, output = target_of(ctx), Output(settings_of(ctx).output)
+def _recover_all(lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool) -> None:
+    target, output = current_target(), current_output()
 
     async def preview(client: Client) -> recovery.RecoveryPlan:
         cluster = await _seen(client, target)
@@ -552,7 +545,7 @@ def _recover_all(
                 )
         return plan
 
-    plan = run(ctx, preview)
+    plan = run(preview)
     if dry_run or plan.is_empty:
         recovery.show_plan(output, plan, is_done=False)
         return
@@ -561,9 +554,9 @@ def _recover_all(
             recovery.show_plan(Output("table"), plan, is_done=False)
         confirm(yes, "recovering the cluster", "Give up what the surviving copies lack?")
         # A node may have come back while the question was open.
-        if run(ctx, preview).lost != plan.lost:
+        if run(preview).lost != plan.lost:
             raise failures.CommandFailed("OPERATION_CONFLICT", "the nodes have changed: try again")
-    run(ctx, lambda client: recovery.carry_out(client, plan), changes=True)
+    run(lambda client: recovery.carry_out(client, plan), changes=True)
     recovery.show_plan(output, plan, is_done=True)
     recovery.check_outcome(plan)
 
@@ -581,9 +574,7 @@ command.add_command(set_aside.delete_command)
     type=int,
     help="Node id of the new leader. Default: the most up-to-date replica.",
 )
-@click.pass_context
 def transfer_leader(
-    ctx: click.Context,
     topic: str | None,
     partition: int | None,
     controller: bool,
@@ -596,4 +587,4 @@ def transfer_leader(
     async def work(client: Client) -> errors_pb2.Leader:
         return await client.admin.transfer_leader(topic or "", partition or 0, to_node_id=to_node)
 
-    Output(settings_of(ctx).output).one(as_dict(run(ctx, work, changes=True)))
+    current_output().one(as_dict(run(work, changes=True)))

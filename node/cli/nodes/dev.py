@@ -103,12 +103,8 @@ def command(
     nodes: int | None,
     data_dir: Path | None,
     port: int | None,
-    secure: bool,
-    kafka: bool,
-    amqp: bool,
-    redis: bool,
-    activemq: bool,
     settings: tuple[str, ...],
+    **features: bool,
 ) -> None:
     """Run a development cluster on 127.0.0.1 until interrupted.
 
@@ -124,18 +120,11 @@ def command(
                 directory,
                 nodes,
                 port,
-                secure=secure,
-                kafka=kafka,
-                amqp=amqp,
-                redis=redis,
-                activemq=activemq,
+                **features,
             )
-            if not layout.kafka:
-                overrides.setdefault("kafka_listen", "")
-            if not layout.amqp:
-                overrides.setdefault("amqp_listen", "")
-            if not layout.redis:
-                overrides.setdefault("redis_listen", "")
+            for name in ("kafka", "amqp", "redis"):
+                if not getattr(layout, name):
+                    overrides.setdefault(f"{name}_listen", "")
             if not layout.activemq:
                 for name in config.ACTIVEMQ_LISTENERS:
                     overrides.setdefault(f"{name}_listen", "")

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import click
 
-from node.base.startup import StartupError
-from node.cli.framework import failures
 from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output
 from node.store.migration.folder import migrate
@@ -35,10 +33,7 @@ def command(options: GlobalOptions, data_dir: Path, dry_run: bool) -> None:
 
     Exit codes: 0 done, 12 folder of a newer version, 14 folder in use, 15 folder unusable.
     """
-    try:
-        result = asyncio.run(migrate(data_dir, dry_run=dry_run))
-    except StartupError as error:
-        raise failures.CommandFailed(error.reason, str(error), exit_code=error.exit_code) from error
+    result = asyncio.run(migrate(data_dir, dry_run=dry_run))
     status = "current"
     if result.was_needed:
         status = "migratable" if dry_run else "migrated"

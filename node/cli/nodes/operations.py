@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import click
 
 from node.cli.framework import failures
-from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_name, shown_time
-from node.cli.framework.session import run, settings_of
+from node.cli.framework.output import as_dict, enum_name, shown, shown_name, shown_time
+from node.cli.framework.session import current_output, run
 from quorumq import Client
 from quorumq.errors import ConnectionLost, RequestTimeout, Unavailable
 from quorumq.v1 import admin_pb2 as pb
@@ -25,9 +25,7 @@ wait_option = click.option(
 )
 
 
-def operate(
-    ctx: click.Context, start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool
-) -> None:
+def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -> None:
     """Begin an operation and watch it to its end; --timeout is for each request, not for all of it.
     Raises CommandFailed when it did not end well."""
 
@@ -44,8 +42,8 @@ def operate(
             said = told
         return last
 
-    operation = run(ctx, work, changes=True)
-    show_operation(ctx, operation)
+    operation = run(work, changes=True)
+    show_operation(operation)
     if operation.state == pb.OPERATION_STATE_FAILED:
         reason = errors_pb2.Reason.Name(operation.error.reason).removeprefix("REASON_")
         raise failures.CommandFailed(reason, operation.error.message)
@@ -67,8 +65,8 @@ async def _news(client: Client, operation_id: str) -> AsyncIterator[pb.Operation
             )
 
 
-def show_operation(ctx: click.Context, operation: pb.Operation) -> None:
-    output = Output(settings_of(ctx).output)
+def show_operation(operation: pb.Operation) -> None:
+    output = current_output()
     shown_operation = as_dict(operation)
     if output.form == "table":
         for name in ("dry_run", "discard"):

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import click
 
-from node.base.startup import StartupError
-from node.cli.framework import failures
 from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output
 from node.store.salvage.directory import Salvage, salvage_in_place, salvage_into
@@ -40,13 +38,10 @@ def command(
     """
     if into is not None and dry_run:
         raise click.UsageError("give --into or --dry-run, not both")
-    try:
-        if into is None:
-            results = salvage_in_place(directory, node_id=node_id or 0, dry_run=dry_run)
-        else:
-            results = salvage_into(directory, into, node_id=node_id or 0)
-    except StartupError as error:
-        raise failures.CommandFailed(error.reason, str(error), exit_code=error.exit_code) from error
+    if into is None:
+        results = salvage_in_place(directory, node_id=node_id or 0, dry_run=dry_run)
+    else:
+        results = salvage_into(directory, into, node_id=node_id or 0)
 
     def status(result: Salvage) -> str:
         if into is None and not result.findings:

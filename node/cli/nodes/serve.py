@@ -75,10 +75,7 @@ def command(config_file: Path | None, **flags: str | None) -> int:
     logs.configure(
         node_id=settings.node_id, log_format=settings.log_format, log_level=settings.log_level
     )
-    try:
-        return uvloop.run(_main(settings))
-    except startup.StartupError as error:
-        raise failures.CommandFailed(error.reason, str(error), exit_code=error.exit_code) from error
+    return uvloop.run(_main(settings))
 
 
 def _main(settings: config.NodeConfig) -> Coroutine[Any, Any, int]:

@@ -7,8 +7,8 @@ import sys
 import click
 
 from node.cli.framework import failures
-from node.cli.framework.output import Output, as_dict, shown_bytes
-from node.cli.framework.session import confirm, run, settings_of, yes_option
+from node.cli.framework.output import as_dict, shown_bytes
+from node.cli.framework.session import confirm, current_output, run, yes_option
 from quorumq.v1 import admin_pb2 as pb
 
 _COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
@@ -29,21 +29,20 @@ def describe(cluster: pb.GetClusterResponse, node: pb.NodeInfo, aside: pb.SetAsi
 @click.command("delete-set-aside")
 @click.argument("node_id", type=click.IntRange(1, (1 << 31) - 1))
 @yes_option
-@click.pass_context
-def delete_command(ctx: click.Context, node_id: int, yes: bool) -> None:
+def delete_command(node_id: int, yes: bool) -> None:
     """Delete the damaged data that a node has set aside.
 
     The deletion is refused while the controller or any partition has no leader, because the data
     could then be the best surviving copy.
     """
     if not yes:
-        cluster = run(ctx, lambda client: client.admin.get_cluster())
+        cluster = run(lambda client: client.admin.get_cluster())
         for aside in (
             a for node in cluster.nodes if node.node_id == node_id for a in node.set_aside
         ):
             print(f"{aside.path}: {shown_bytes(aside.size_bytes)}", file=sys.stderr)
     confirm(yes, "deleting data", f"Delete the data that node {node_id} has set aside?")
-    deleted = run(ctx, lambda client: client.admin.delete_set_aside(node_id), changes=True)
+    deleted = run(lambda client: client.admin.delete_set_aside(node_id), changes=True)
     if not deleted:
         failures.warn(f"node {node_id} has set nothing aside")
-    Output(settings_of(ctx).output).items([as_dict(one) for one in deleted], _COLUMNS)
+    current_output().items([as_dict(one) for one in deleted], _COLUMNS)

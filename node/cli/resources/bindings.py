@@ -10,8 +10,8 @@ from node.cli.completion import complete_exchange, complete_queue
 from node.cli.framework import failures, typed_pairs
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
-from node.cli.framework.output import Output, as_dict, header_dict
-from node.cli.framework.session import options, run, settings_of
+from node.cli.framework.output import as_dict, header_dict
+from node.cli.framework.session import current_output, options, run
 from quorumq.records import decoded_header
 
 _COLUMNS = (
@@ -53,23 +53,21 @@ def command() -> None:
 
 @command.command("create")
 @_binding_parameters
-@click.pass_context
-def create(ctx: click.Context, /, source: str, **given: Any) -> None:
+def create(source: str, **given: Any) -> None:
     """Route matching messages of the exchange SOURCE. Succeeds if the binding already exists."""
     wanted = _binding(given)
-    added = run(ctx, lambda client: client.routing.bind(source, **wanted), changes=True)
-    Output(settings_of(ctx).output).one({"added": added})
+    added = run(lambda client: client.routing.bind(source, **wanted), changes=True)
+    current_output().one({"added": added})
 
 
 @command.command("list")
 @click.argument("source", default="", shell_complete=complete_exchange)
 @_destination
 @listed_namespace_option
-@click.pass_context
-def list_bindings(ctx: click.Context, /, **given: Any) -> None:
+def list_bindings(**given: Any) -> None:
     """List all bindings, or those from the exchange SOURCE or to one destination."""
-    found = run(ctx, lambda client: client.routing.list_bindings(**given))
-    output = Output(settings_of(ctx).output)
+    found = run(lambda client: client.routing.list_bindings(**given))
+    output = current_output()
     rows = [as_dict(binding) for binding in found]
     for row, binding in zip(rows, found, strict=True):
         if output.form == "table":
@@ -81,11 +79,10 @@ def list_bindings(ctx: click.Context, /, **given: Any) -> None:
 
 @command.command("delete")
 @_binding_parameters
-@click.pass_context
-def delete(ctx: click.Context, /, source: str, **given: Any) -> None:
+def delete(source: str, **given: Any) -> None:
     """Remove the binding that `create` added with the same arguments."""
     wanted = _binding(given)
-    if not run(ctx, lambda client: client.routing.unbind(source, **wanted), changes=True):
+    if not run(lambda client: client.routing.unbind(source, **wanted), changes=True):
         raise failures.CommandFailed(
             "BINDING_NOT_FOUND", "there is no such binding; see `quorumq binding list`"
         )

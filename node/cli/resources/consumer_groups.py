@@ -9,8 +9,8 @@ import click
 from node.cli.completion import complete_group, complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import Output, as_dict, shown_name
-from node.cli.framework.session import run, settings_of
+from node.cli.framework.output import as_dict, shown_name
+from node.cli.framework.session import current_output, run
 from node.cli.messages.read import one_start_for_all, parse_start
 from node.cli.resources.subscriptions import SeekCommand, only_partitions, partition_dict
 from quorumq import Client, Start
@@ -50,25 +50,23 @@ def command() -> None:
 
 @command.command("list")
 @click.option("--contains", default="", help="List only names that contain this text.")
-@click.pass_context
-def list_groups(ctx: click.Context, contains: str) -> None:
+def list_groups(contains: str) -> None:
     """List consumer groups with their members and lag.
 
     The lag comes from a sample that is up to 30 seconds old, and is - if it is not known.
     """
     found = run(
-        ctx, lambda client: client.admin.list_consumer_groups(name_contains=contains, with_lag=True)
+        lambda client: client.admin.list_consumer_groups(name_contains=contains, with_lag=True)
     )
-    Output(settings_of(ctx).output).items([as_dict(group) for group in found], _LIST_COLUMNS)
+    current_output().items([as_dict(group) for group in found], _LIST_COLUMNS)
 
 
 @command.command("describe")
 @click.argument("group", shell_complete=complete_group)
-@click.pass_context
-def describe(ctx: click.Context, group: str) -> None:
+def describe(group: str) -> None:
     """Show the members of a group, and its position and lag in each partition."""
-    described = run(ctx, lambda client: client.admin.describe_consumer_group(group))
-    output = Output(settings_of(ctx).output)
+    described = run(lambda client: client.admin.describe_consumer_group(group))
+    output = current_output()
     if output.form != "table":
         output.one(as_dict(described))
         return
@@ -85,10 +83,7 @@ def describe(ctx: click.Context, group: str) -> None:
 @click.argument("start", callback=parse_start)
 @click.option("--topic", shell_complete=complete_topic, help="Move only in this topic.")
 @only_partitions
-@click.pass_context
-def seek(
-    ctx: click.Context, group: str, start: Start, topic: str | None, partitions: tuple[int, ...]
-) -> None:
+def seek(group: str, start: Start, topic: str | None, partitions: tuple[int, ...]) -> None:
     """Move a group without members to a new position, by default in all of its topics.
 
     START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h.
@@ -114,7 +109,7 @@ def seek(
         return rows
 
     with one_start_for_all(partitions):
-        Output(settings_of(ctx).output).items(run(ctx, work, changes=True), _MOVED_COLUMNS)
+        current_output().items(run(work, changes=True), _MOVED_COLUMNS)
 
 
 def _member_row(member: pb.ConsumerGroupMember) -> dict[str, Any]:

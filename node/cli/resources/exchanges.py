@@ -10,8 +10,8 @@ from node.cli.completion import complete_exchange
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
-from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import confirm, run, settings_of, yes_option
+from node.cli.framework.output import as_dict
+from node.cli.framework.session import confirm, current_output, run, yes_option
 from node.cli.messages.exchange_publish import publish
 from quorumq.routing import EXCHANGE_TYPES
 from quorumq.v1 import routing_pb2 as pb
@@ -78,11 +78,10 @@ def command() -> None:
     metavar="message_id|correlation_id|timestamp",
     help="The same for a property of the message.",
 )
-@click.pass_context
-def create(ctx: click.Context, /, name: str, **given: Any) -> None:
+def create(name: str, **given: Any) -> None:
     """Create an exchange. Succeeds if an exchange with the same settings already exists."""
-    declared = run(ctx, lambda client: client.routing.declare_exchange(name, **given), changes=True)
-    output, shown = Output(settings_of(ctx).output), as_dict(declared.exchange)
+    declared = run(lambda client: client.routing.declare_exchange(name, **given), changes=True)
+    output, shown = current_output(), as_dict(declared.exchange)
     if output.form == "table":
         shown |= {
             field: "''" if v == "" else v
@@ -95,11 +94,10 @@ def create(ctx: click.Context, /, name: str, **given: Any) -> None:
 @command.command("list")
 @listed_namespace_option
 @click.option("--prefix", default="", help="List only names with this prefix.")
-@click.pass_context
-def list_exchanges(ctx: click.Context, /, **given: Any) -> None:
+def list_exchanges(**given: Any) -> None:
     """List exchanges, including those that every namespace has."""
-    found = run(ctx, lambda client: client.routing.list_exchanges(**given))
-    output = Output(settings_of(ctx).output)
+    found = run(lambda client: client.routing.list_exchanges(**given))
+    output = current_output()
     output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], _COLUMNS)
 
 
@@ -108,12 +106,11 @@ def list_exchanges(ctx: click.Context, /, **given: Any) -> None:
 @namespace_option
 @click.option("--if-unused", is_flag=True, help="Fail if there are bindings from the exchange.")
 @yes_option
-@click.pass_context
-def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
+def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete an exchange with its bindings. Queues keep their messages."""
     confirm(yes, "deleting an exchange", f"Delete exchange {name} and its bindings?")
 
-    if not run(ctx, lambda client: client.routing.delete_exchange(name, **given), changes=True):
+    if not run(lambda client: client.routing.delete_exchange(name, **given), changes=True):
         raise failures.CommandFailed(
             "EXCHANGE_NOT_FOUND", f"there is no exchange {name} in {given['namespace']}"
         )

@@ -9,8 +9,7 @@ import click
 
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import Output
-from node.cli.framework.session import run, settings_of
+from node.cli.framework.session import current_output, run
 from node.cli.resources.import_report import print_report
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import (
@@ -40,10 +39,7 @@ def command() -> None:
     is_flag=True,
     help="Also create the users with their password hashes, and grant their permissions.",
 )
-@click.pass_context
-def rabbitmq(
-    ctx: click.Context, file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool
-) -> None:
+def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool) -> None:
     """Create the exchanges, queues and bindings of a RabbitMQ definitions file.
 
     FILE comes from `rabbitmqctl export_definitions` or the management UI; - is standard input.
@@ -60,7 +56,6 @@ def rabbitmq(
         raise failures.bad_input(str(error)) from error
     try:
         run(
-            ctx,
             lambda client: TopologyImporter(client, plan, report, is_dry_run=dry_run).run(),
             changes=not dry_run,
         )
@@ -70,7 +65,7 @@ def rabbitmq(
             if failure.exit_code == failures.UNAVAILABLE:
                 failure.exit_code = failures.OUTCOME_UNKNOWN
         raise
-    print_report(report, Output(settings_of(ctx).output), is_dry_run=dry_run)
+    print_report(report, current_output(), is_dry_run=dry_run)
     if report.missing:
         sys.stdout.flush()
         verb = "cannot be" if dry_run else "was not" if report.missing == 1 else "were not"

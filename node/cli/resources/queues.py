@@ -15,8 +15,8 @@ from node.cli.framework.configs import settings_given
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import ByteSize, Milliseconds
-from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.cli.framework.output import as_dict
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from quorumq.v1 import queues_pb2 as pb
 
 _force_option = click.option(
@@ -139,10 +139,7 @@ def command() -> None:
     " Can be repeated. Together they replace the queue's policy.",
 )
 @click.option("--no-policy", is_flag=True, help="Remove the queue's policy.")
-@click.pass_context
 def create(
-    ctx: click.Context,
-    /,
     name: str,
     namespace: str,
     policy: tuple[str, ...],
@@ -160,7 +157,6 @@ def create(
         overrides = pb.QueueConfig(**settings_given(pb.QueueConfig, policy, {}, option="--policy"))
 
     declared = run(
-        ctx,
         lambda client: client.routing.declare_queue(
             name,
             namespace=namespace,
@@ -171,22 +167,20 @@ def create(
         ),
         changes=True,
     )
-    _show(ctx, declared.queue)
+    _show(declared.queue)
 
 
 @command.command("list")
 @listed_namespace_option
 @click.option("--prefix", default="", help="List only names with this prefix.")
-@click.pass_context
-def list_queues(ctx: click.Context, namespace: str | None, prefix: str) -> None:
+def list_queues(namespace: str | None, prefix: str) -> None:
     """List queues with their numbers of messages and consumers."""
     found = run(
-        ctx,
         lambda client: client.routing.list_queues(
             namespace=namespace, prefix=prefix, with_counts=True
         ),
     )
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     rows = [as_dict(queue) for queue in found]
     if output.form == "table":
         for row in rows:
@@ -202,11 +196,10 @@ def list_queues(ctx: click.Context, namespace: str | None, prefix: str) -> None:
 @command.command("describe")
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
-@click.pass_context
-def describe(ctx: click.Context, name: str, namespace: str) -> None:
+def describe(name: str, namespace: str) -> None:
     """Show a queue's settings, its counts, its consumers, and the topic that stores it."""
-    _show(ctx, run(ctx, lambda client: client.routing.get_queue(name, namespace=namespace)))
-    show_consumers_of(ctx, namespace=namespace, queue=name)
+    _show(run(lambda client: client.routing.get_queue(name, namespace=namespace)))
+    show_consumers_of(namespace=namespace, queue=name)
 
 
 @command.command("purge")
@@ -214,14 +207,13 @@ def describe(ctx: click.Context, name: str, namespace: str) -> None:
 @namespace_option
 @_force_option
 @yes_option
-@click.pass_context
-def purge(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
+def purge(name: str, yes: bool, **given: Any) -> None:
     """Discard the ready messages of a queue. Unacknowledged ones stay."""
     confirm(yes, "purging a queue", f"Discard the ready messages of queue {name}?")
 
     with _suggesting_force():
-        purged = run(ctx, lambda client: client.routing.purge_queue(name, **given), changes=True)
-    Output(settings_of(ctx).output).one({"purged_messages": purged})
+        purged = run(lambda client: client.routing.purge_queue(name, **given), changes=True)
+    current_output().one({"purged_messages": purged})
 
 
 @command.command("delete")
@@ -231,18 +223,17 @@ def purge(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
 @click.option("--if-empty", is_flag=True, help="Fail if a message is ready.")
 @_force_option
 @yes_option
-@click.pass_context
-def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
+def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete a queue with its messages and bindings."""
     confirm(yes, "deleting a queue", f"Delete queue {name} and all its messages?")
 
     with _suggesting_force():
-        deleted = run(ctx, lambda client: client.routing.delete_queue(name, **given), changes=True)
+        deleted = run(lambda client: client.routing.delete_queue(name, **given), changes=True)
     if not deleted.existed:
         raise failures.CommandFailed(
             "SUBSCRIPTION_NOT_FOUND", f"there is no queue {name} in {given['namespace']}"
         )
-    Output(settings_of(ctx).output).one({"deleted_messages": deleted.deleted_messages})
+    current_output().one({"deleted_messages": deleted.deleted_messages})
 
 
 @contextmanager
@@ -257,8 +248,8 @@ def _suggesting_force() -> Iterator[None]:
         raise failures.CommandFailed(failure.reason, text) from failure
 
 
-def _show(ctx: click.Context, queue: pb.QueueInfo) -> None:
-    output, shown = Output(settings_of(ctx).output), as_dict(queue)
+def _show(queue: pb.QueueInfo) -> None:
+    output, shown = current_output(), as_dict(queue)
     if output.form == "table":
         shown |= _notable(shown.pop("config", None) or {})
         if not queue.member_queues:

@@ -15,7 +15,7 @@ from node.cli.framework.namespaces import listed_namespace_option, namespace_opt
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict
 from node.cli.framework.quantities import shown_duration
-from node.cli.framework.session import options, run, settings_of
+from node.cli.framework.session import current_output, options, run
 from quorumq.v1 import schedules_pb2 as pb
 
 _NUMBER_MAX = 2**53 - 1
@@ -98,8 +98,7 @@ def command() -> None:
 @namespace_option
 @_timing
 @_record
-@click.pass_context
-def create(ctx: click.Context, /, value: str, key: str | None, **given: Any) -> None:
+def create(value: str, key: str | None, **given: Any) -> None:
     """Create a schedule that publishes VALUE. With `-`, the value is all of standard input."""
     if (given["topic"] is None) == (given["queue"] is None):
         raise click.UsageError("give exactly one of --topic and --queue")
@@ -112,8 +111,8 @@ def create(ctx: click.Context, /, value: str, key: str | None, **given: Any) -> 
     given["headers"] = typed_pairs.parse_typed_pairs(given["headers"], option="--header")
     given["key"] = None if key is None else os.fsencode(key)
     data = sys.stdin.buffer.read(_INPUT_BYTES_MAX) if value == "-" else os.fsencode(value)
-    created = run(ctx, lambda client: client.schedules.create_schedule(data, **given), changes=True)
-    output = Output(settings_of(ctx).output)
+    created = run(lambda client: client.schedules.create_schedule(data, **given), changes=True)
+    output = current_output()
     shown = _shown(created.schedule, output)
     if output.form == "table":
         shown = {name: shown[name] for _, name in _COLUMNS[:5]}
@@ -126,11 +125,10 @@ def create(ctx: click.Context, /, value: str, key: str | None, **given: Any) -> 
 @click.option("--topic", default="", shell_complete=complete_topic, help="List only this topic's.")
 @click.option("--queue", default="", shell_complete=complete_queue, help="List only this queue's.")
 @click.option("--blocked", "only_blocked", is_flag=True, help="List only blocked schedules.")
-@click.pass_context
-def list_schedules(ctx: click.Context, /, **given: Any) -> None:
+def list_schedules(**given: Any) -> None:
     """List the schedules that have not finished."""
-    output = Output(settings_of(ctx).output)
-    found = run(ctx, lambda client: client.schedules.list_schedules(**given))
+    output = current_output()
+    found = run(lambda client: client.schedules.list_schedules(**given))
     output.items([_shown(one, output) for one in found], _COLUMNS)
 
 
@@ -138,18 +136,16 @@ def list_schedules(ctx: click.Context, /, **given: Any) -> None:
 @click.argument("schedule_id", metavar="ID", shell_complete=complete_schedule)
 @namespace_option
 @click.option("--if-exists", is_flag=True, help="Succeed if there is no such schedule.")
-@click.pass_context
-def cancel(ctx: click.Context, schedule_id: str, namespace: str, if_exists: bool) -> None:
+def cancel(schedule_id: str, namespace: str, if_exists: bool) -> None:
     """End a schedule. The records that it has published stay."""
     existed = run(
-        ctx,
         lambda client: client.schedules.cancel_schedule(schedule_id, namespace=namespace),
         changes=True,
     )
     if not existed and not if_exists:
         text = f"namespace {namespace} has no unfinished schedule {schedule_id!r}"
         raise failures.CommandFailed("SCHEDULE_NOT_FOUND", text)
-    Output(settings_of(ctx).output).one({"schedule_id": schedule_id, "existed": existed})
+    current_output().one({"schedule_id": schedule_id, "existed": existed})
 
 
 def _shown(info: pb.ScheduleInfo, output: Output) -> dict[str, Any]:

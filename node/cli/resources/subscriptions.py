@@ -15,8 +15,8 @@ from node.cli.framework.configs import changes_given, config_option, reset_optio
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
-from node.cli.framework.output import Output, as_dict, shown_time
-from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.cli.framework.output import as_dict, shown_time
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.messages.read import one_start_for_all, parse_start
 from quorumq import Client, QuorumqError, Start
 from quorumq.v1 import admin_pb2 as pb
@@ -126,10 +126,7 @@ def command() -> None:
     help="Deliver all records of a key to the same consumer. Cannot be changed later.",
 )
 @_with_settings
-@click.pass_context
 def create(
-    ctx: click.Context,
-    /,
     topic: str,
     subscription: str,
     kind: Literal["queue", "stream"],
@@ -148,28 +145,26 @@ def create(
         await _check_dead_letter_topic(client, wanted)
         return created
 
-    Output(settings_of(ctx).output).one(_subscription_dict(run(ctx, work, changes=True)))
+    current_output().one(_subscription_dict(run(work, changes=True)))
 
 
 @command.command("list")
 @click.argument("topic", shell_complete=complete_topic, default="")
-@click.pass_context
-def list_subscriptions(ctx: click.Context, topic: str) -> None:
+def list_subscriptions(topic: str) -> None:
     """List the subscriptions of TOPIC, or of all topics."""
 
-    found = run(ctx, lambda client: client.admin.list_subscriptions(topic))
+    found = run(lambda client: client.admin.list_subscriptions(topic))
     rows = [_subscription_dict(row) for row in found]
-    Output(settings_of(ctx).output).items(rows, _LIST_COLUMNS)
+    current_output().items(rows, _LIST_COLUMNS)
 
 
 @command.command("describe")
 @queue_or_subscription_arguments
-@click.pass_context
-def describe(ctx: click.Context, topic: str, subscription: str) -> None:
+def describe(topic: str, subscription: str) -> None:
     """Show the settings of a subscription and its progress."""
 
-    described = run(ctx, lambda client: client.admin.describe_subscription(topic, subscription))
-    output = Output(settings_of(ctx).output)
+    described = run(lambda client: client.admin.describe_subscription(topic, subscription))
+    output = current_output()
     if output.form != "table":
         output.one(as_dict(described))
         return
@@ -182,10 +177,7 @@ def describe(ctx: click.Context, topic: str, subscription: str) -> None:
 @queue_or_subscription_arguments
 @_with_settings
 @reset_option
-@click.pass_context
 def alter(
-    ctx: click.Context,
-    /,
     topic: str,
     subscription: str,
     more: tuple[str, ...],
@@ -200,7 +192,7 @@ def alter(
         await _check_dead_letter_topic(client, wanted)
         return altered
 
-    Output(settings_of(ctx).output).one(_subscription_dict(run(ctx, work, changes=True)))
+    current_output().one(_subscription_dict(run(work, changes=True)))
 
 
 class SeekCommand(click.Command):
@@ -216,10 +208,7 @@ class SeekCommand(click.Command):
 @subscription_arguments
 @click.argument("start", callback=parse_start)
 @only_partitions
-@click.pass_context
-def seek(
-    ctx: click.Context, topic: str, subscription: str, start: Start, partitions: tuple[int, ...]
-) -> None:
+def seek(topic: str, subscription: str, start: Start, partitions: tuple[int, ...]) -> None:
     """Move a subscription to a new position.
 
     START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h. Records
@@ -232,10 +221,10 @@ def seek(
         return await client.admin.seek(topic, subscription, where)
 
     with one_start_for_all(partitions):
-        moved = run(ctx, work, changes=True)
+        moved = run(work, changes=True)
     rows = [{"partition": partition, "position": moved[partition]} for partition in sorted(moved)]
     columns = (("partition", "partition"), ("position", "position"))
-    Output(settings_of(ctx).output).items(rows, columns)
+    current_output().items(rows, columns)
 
 
 @command.command("purge")
@@ -243,9 +232,7 @@ def seek(
 @only_partitions
 @click.option("--keep-sessions", is_flag=True, help="Keep the consumers of a queue connected.")
 @yes_option
-@click.pass_context
 def purge(
-    ctx: click.Context,
     topic: str,
     subscription: str,
     partitions: tuple[int, ...],
@@ -266,18 +253,17 @@ def purge(
             topic, subscription, partitions, keep_sessions=keep_sessions
         )
 
-    Output(settings_of(ctx).output).one({"purged_records": run(ctx, work, changes=True)})
+    current_output().one({"purged_records": run(work, changes=True)})
 
 
 @command.command("delete")
 @subscription_arguments
 @yes_option
-@click.pass_context
-def delete(ctx: click.Context, topic: str, subscription: str, yes: bool) -> None:
+def delete(topic: str, subscription: str, yes: bool) -> None:
     """Delete a subscription. Its records remain in the topic."""
     confirm(yes, "deleting a subscription", f"Delete subscription {subscription} of {topic}?")
 
-    run(ctx, lambda client: client.admin.delete_subscription(topic, subscription), changes=True)
+    run(lambda client: client.admin.delete_subscription(topic, subscription), changes=True)
 
 
 async def _check_dead_letter_topic(client: Client, wanted: dict[str, Any]) -> None:

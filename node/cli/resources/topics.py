@@ -12,8 +12,8 @@ from node.cli.framework import failures
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
-from node.cli.framework.output import Output, as_dict, shown_bytes, shown_name, shown_time, table
-from node.cli.framework.session import confirm, options, run, settings_of, yes_option
+from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -75,16 +75,15 @@ def command() -> None:
     help="Number of partitions, which can be raised later but not lowered. Default: 1.",
 )
 @_with_settings
-@click.pass_context
-def create(ctx: click.Context, /, name: str, more: tuple[str, ...], **given: Any) -> None:
+def create(name: str, more: tuple[str, ...], **given: Any) -> None:
     """Create a topic. Succeeds if an identical topic already exists."""
     wanted = settings_given(pb.TopicConfig, more, given)
 
     async def work(client: Client) -> pb.TopicInfo:
         return await client.admin.create_topic(name, config=pb.TopicConfig(**wanted))
 
-    topic = run(ctx, work, changes=True)
-    Output(settings_of(ctx).output).one(_topic_dict(topic))
+    topic = run(work, changes=True)
+    current_output().one(_topic_dict(topic))
     factor = topic.config.replication_factor
     if pending := topic.pending_replication_factor:
         failures.warn(
@@ -101,23 +100,21 @@ def create(ctx: click.Context, /, name: str, more: tuple[str, ...], **given: Any
 @command.command("list")
 @click.option("--prefix", default="", help="List only names with this prefix.")
 @click.option("--namespace", help="List only this namespace.")
-@click.pass_context
-def list_topics(ctx: click.Context, prefix: str, namespace: str | None) -> None:
+def list_topics(prefix: str, namespace: str | None) -> None:
     """List topics by name."""
 
-    found = run(ctx, lambda client: client.admin.list_topics(namespace=namespace, prefix=prefix))
+    found = run(lambda client: client.admin.list_topics(namespace=namespace, prefix=prefix))
     topics = [_topic_dict(topic) for topic in found]
-    Output(settings_of(ctx).output).items(topics, _LIST_COLUMNS)
+    current_output().items(topics, _LIST_COLUMNS)
 
 
 @command.command("describe")
 @click.argument("name", shell_complete=complete_topic)
-@click.pass_context
-def describe(ctx: click.Context, name: str) -> None:
+def describe(name: str) -> None:
     """Show a topic's settings, partitions, replicas and open transactions."""
 
-    described = run(ctx, lambda client: client.admin.describe_topic(name))
-    output = Output(settings_of(ctx).output)
+    described = run(lambda client: client.admin.describe_topic(name))
+    output = current_output()
     if output.form != "table":
         output.one({**as_dict(described), "partitions": partition_dicts(described)})
         return
@@ -152,21 +149,18 @@ def describe(ctx: click.Context, name: str) -> None:
 )
 @_with_settings
 @reset_option
-@click.pass_context
-def alter(
-    ctx: click.Context, /, name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any
-) -> None:
+def alter(name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any) -> None:
     """Change the settings of a topic, or add partitions."""
     wanted = changes_given(pb.TopicConfig, more, given, reset)
 
     async def work(client: Client) -> pb.AlterTopicResponse:
         return await client.admin.alter_topic(name, reset=reset, **wanted)
 
-    altered = run(ctx, work, changes=True)
+    altered = run(work, changes=True)
     shown = _topic_dict(altered.topic)
     if altered.HasField("operation_id"):
         shown["operation_id"] = altered.operation_id
-    Output(settings_of(ctx).output).one(shown)
+    current_output().one(shown)
     _warn_about_compaction(altered.topic.config, wanted)
 
 
@@ -186,12 +180,11 @@ def _warn_about_compaction(config: pb.TopicConfig, changed: dict[str, Any]) -> N
 @command.command("delete")
 @click.argument("name", shell_complete=complete_topic)
 @yes_option
-@click.pass_context
-def delete(ctx: click.Context, name: str, yes: bool) -> None:
+def delete(name: str, yes: bool) -> None:
     """Delete a topic with its records and subscriptions."""
     confirm(yes, "deleting a topic", f"Delete topic {name} and all its records?")
 
-    run(ctx, lambda client: client.admin.delete_topic(name), changes=True)
+    run(lambda client: client.admin.delete_topic(name), changes=True)
 
 
 @command.command("purge")
@@ -204,10 +197,7 @@ def delete(ctx: click.Context, name: str, yes: bool) -> None:
     help="Delete only records below this offset. Requires --partition. Default: all records.",
 )
 @yes_option
-@click.pass_context
-def purge(
-    ctx: click.Context, name: str, partition: int | None, before: int | None, yes: bool
-) -> None:
+def purge(name: str, partition: int | None, before: int | None, yes: bool) -> None:
     """Delete a topic's records but keep the topic.
 
     This affects all readers and subscriptions. To skip records in one subscription only, use
@@ -226,9 +216,9 @@ def purge(
             return await admin.delete_records(name, {partition: ends[partition].offset})
         return await admin.delete_records(name, {partition: before})
 
-    deleted = run(ctx, work, changes=True)
+    deleted = run(work, changes=True)
     shown = [{"partition": at.partition, "earliest_offset": at.offset} for at in deleted.earliest]
-    output = Output(settings_of(ctx).output)
+    output = current_output()
     if output.form == "table":
         print(f"{deleted.deleted_records:,} records deleted")
     output.items(shown, (("partition", "partition"), ("earliest", "earliest_offset")))

@@ -11,7 +11,7 @@ from node.cli.completion import complete_subscription, complete_topic, complete_
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import options, run, settings_of
+from node.cli.framework.session import current_output, options, run
 from quorumq.security import ACTIONS, AclAction
 from quorumq.v1 import security_pb2 as pb
 
@@ -63,10 +63,7 @@ def command() -> None:
 
 @command.command("grant")
 @_entry_parameters
-@click.pass_context
-def grant(
-    ctx: click.Context, /, principal: str, actions: tuple[AclAction, ...], **given: Any
-) -> None:
+def grant(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
     """Allow a principal some actions on a resource.
 
     The main actions are produce, consume, describe and admin. produce and consume include describe,
@@ -74,39 +71,33 @@ def grant(
     describe_configs and idempotent_write are the narrower operations of Kafka's ACLs.
     """
     on = _resource(**given)
-    added = run(ctx, lambda client: client.security.grant(principal, actions, **on), changes=True)
-    Output(settings_of(ctx).output).one({"added": added})
+    added = run(lambda client: client.security.grant(principal, actions, **on), changes=True)
+    current_output().one({"added": added})
 
 
 @command.command("revoke")
 @_entry_parameters
-@click.pass_context
-def revoke(
-    ctx: click.Context, /, principal: str, actions: tuple[AclAction, ...], **given: Any
-) -> None:
+def revoke(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
     """Remove the entries that `grant` added with the same arguments.
 
     Streams that depended on them end. Broader entries, such as one for the namespace, still apply.
     """
     on = _resource(**given)
-    removed = run(
-        ctx, lambda client: client.security.revoke(principal, actions, **on), changes=True
-    )
+    removed = run(lambda client: client.security.revoke(principal, actions, **on), changes=True)
     if removed < len(set(actions)):
         failures.warn(
             f"{len(set(actions)) - removed} of the entries did not exist; see"
             f" `quorumq acl list {principal}` for the rights that remain"
         )
-    Output(settings_of(ctx).output).one({"removed": removed})
+    current_output().one({"removed": removed})
 
 
 @command.command("list")
 @click.argument("principal", default="", shell_complete=complete_user)
-@click.pass_context
-def list_entries(ctx: click.Context, principal: str) -> None:
+def list_entries(principal: str) -> None:
     """List the entries of one principal, or of all."""
-    entries = run(ctx, lambda client: client.security.list_acls(principal))
-    show_entries(Output(settings_of(ctx).output), entries)
+    entries = run(lambda client: client.security.list_acls(principal))
+    show_entries(current_output(), entries)
 
 
 def show_entries(output: Output, entries: Iterable[pb.AclEntry]) -> None:

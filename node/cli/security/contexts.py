@@ -14,7 +14,7 @@ from node.cli.framework.global_options import complete_context
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output
 from node.cli.framework.secret_input import ask_secret
-from node.cli.framework.session import settings_of
+from node.cli.framework.session import current_output, current_settings
 from node.cli.framework.target import with_flags
 from quorumq.security_options import VARIABLES, ConnectOptions
 from quorumq.servers import bootstrap_endpoints
@@ -52,10 +52,7 @@ def command() -> None:
     help="Remove this setting. May be repeated.",
 )
 @click.option("--use", is_flag=True, help="Also make it the current context.")
-@click.pass_context
-def set_context(
-    ctx: click.Context, name: str, store: str | None, unset: tuple[str, ...], use: bool
-) -> None:
+def set_context(name: str, store: str | None, unset: tuple[str, ...], use: bool) -> None:
     """Create or change a context.
 
     It saves the flags --server, --tls, --no-tls, --ca-file, --cert-file, --key-file, --server-name,
@@ -64,7 +61,7 @@ def set_context(
     """
     if not _NAME.fullmatch(name):
         raise click.BadParameter("use 1 to 200 characters of A-Za-z0-9._@-", param_hint="NAME")
-    settings = settings_of(ctx)
+    settings = current_settings()
     given = {**settings.security, **({store: ask_secret(store)} if store else {})}
     removed: dict[str, Any] = {option.replace("-", "_"): None for option in unset}
     with context_file.editing() as contexts:
@@ -87,8 +84,7 @@ def set_context(
 @command.command("use")
 @click.argument("name", required=False, shell_complete=complete_context)
 @click.option("--none", is_flag=True, help="Stop using a context by default.")
-@click.pass_context
-def use_context(ctx: click.Context, name: str | None, none: bool) -> None:
+def use_context(name: str | None, none: bool) -> None:
     """Make a context the current one."""
     if none == (name is not None):
         raise click.UsageError("give either a NAME or --none")
@@ -98,24 +94,22 @@ def use_context(ctx: click.Context, name: str | None, none: bool) -> None:
         contexts.current = name
     if (selected := contexts.selected(None)) != name:
         failures.warn(f"{context_file.CONTEXT_VARIABLE} still selects {selected}")
-    Output(settings_of(ctx).output).one({"current": name})
+    current_output().one({"current": name})
 
 
 @command.command("list")
-@click.pass_context
-def list_contexts(ctx: click.Context) -> None:
+def list_contexts() -> None:
     """List the contexts without their secrets."""
-    settings, contexts = settings_of(ctx), context_file.load()
+    settings, contexts = current_settings(), context_file.load()
     current = contexts.selected(settings.context)
     rows = [_row(name, context, current) for name, context in sorted(contexts.by_name.items())]
     Output(settings.output).items(rows, _COLUMNS)
 
 
 @command.command("current")
-@click.pass_context
-def current_context(ctx: click.Context) -> None:
+def current_context() -> None:
     """Print the name of the context that commands use. JSON output includes its settings."""
-    settings, contexts = settings_of(ctx), context_file.load()
+    settings, contexts = current_settings(), context_file.load()
     name = contexts.selected(settings.context)
     if name is None:
         message = "no context is in use; select one with `quorumq context use NAME`"

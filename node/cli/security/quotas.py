@@ -10,7 +10,7 @@ from node.cli.completion import complete_user
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import Output, as_dict, shown_bytes
-from node.cli.framework.session import options, run, settings_of
+from node.cli.framework.session import current_output, options, run
 
 _COLUMNS = (
     ("principal", "principal"),
@@ -69,33 +69,30 @@ def command() -> None:
     type=_SIZE,
     help="Stored bytes of a namespace, counting one replica.",
 )
-@click.pass_context
-def set_quota(ctx: click.Context, /, principal: str, namespace: str, **limits: int | None) -> None:
+def set_quota(principal: str, namespace: str, **limits: int | None) -> None:
     """Set limits. Limits that are not given keep their value, and 0 removes a limit."""
     owner = _owner(principal, namespace)
     if all(limit is None for limit in limits.values()):
         raise click.UsageError("give at least one limit")
     wanted: dict[str, Any] = {**owner, **limits}
-    quota = run(ctx, lambda client: client.security.set_quota(**wanted), changes=True)
-    output = Output(settings_of(ctx).output)
+    quota = run(lambda client: client.security.set_quota(**wanted), changes=True)
+    output = current_output()
     output.one(_for(output, as_dict(quota)))
 
 
 @command.command("remove")
 @_owner_options
-@click.pass_context
-def remove(ctx: click.Context, principal: str, namespace: str) -> None:
+def remove(principal: str, namespace: str) -> None:
     """Remove all limits of a principal or a namespace."""
     owner = _owner(principal, namespace)
-    run(ctx, lambda client: client.security.remove_quota(**owner), changes=True)
+    run(lambda client: client.security.remove_quota(**owner), changes=True)
 
 
 @command.command("list")
-@click.pass_context
-def list_quotas(ctx: click.Context) -> None:
+def list_quotas() -> None:
     """List the quotas, with the current use of namespaces."""
-    statuses = [as_dict(one) for one in run(ctx, lambda client: client.security.list_quotas())]
-    output = Output(settings_of(ctx).output)
+    statuses = [as_dict(one) for one in run(lambda client: client.security.list_quotas())]
+    output = current_output()
     output.items([_for(output, status.pop("quota") | status) for status in statuses], _COLUMNS)
 
 

@@ -13,8 +13,8 @@ from node.cli.framework import failures
 from node.cli.framework.context_file import write_private
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
-from node.cli.framework.output import Output, as_dict, shown_time
-from node.cli.framework.session import run, settings_of
+from node.cli.framework.output import as_dict, shown_time
+from node.cli.framework.session import current_output, run
 from quorumq import Client, QuorumqError
 from quorumq.v1 import security_pb2 as pb
 
@@ -54,9 +54,7 @@ def command() -> None:
     is_flag=True,
     help="Create an access key for AWS SDKs. Its id is the token id. The nodes store its secret.",
 )
-@click.pass_context
 def create(
-    ctx: click.Context,
     owner: str,
     description: str,
     ttl_ms: int | None,
@@ -82,24 +80,22 @@ def create(
             raise
         return {**_row(created.token), "secret_file": str(secret_file)}
 
-    Output(settings_of(ctx).output).one(run(ctx, work, changes=True))
+    current_output().one(run(work, changes=True))
 
 
 @command.command("list")
 @_user_argument
-@click.pass_context
-def list_tokens(ctx: click.Context, owner: str) -> None:
+def list_tokens(owner: str) -> None:
     """List the tokens of USER, or all that the caller may see."""
-    tokens = run(ctx, lambda client: client.security.list_tokens(owner))
-    Output(settings_of(ctx).output).items([_row(token) for token in tokens], _COLUMNS)
+    tokens = run(lambda client: client.security.list_tokens(owner))
+    current_output().items([_row(token) for token in tokens], _COLUMNS)
 
 
 @command.command("revoke")
 @click.argument("token_id")
-@click.pass_context
-def revoke(ctx: click.Context, token_id: str) -> None:
+def revoke(token_id: str) -> None:
     """Revoke a token or an access key by its id, and end the calls that use it."""
-    run(ctx, lambda client: client.security.revoke_token(token_id), changes=True)
+    run(lambda client: client.security.revoke_token(token_id), changes=True)
 
 
 def _row(token: pb.TokenInfo) -> dict[str, Any]:

@@ -8,9 +8,9 @@ import click
 
 from node.cli.completion import complete_user
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import Output, as_dict, shown_time
+from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.secret_input import new_password
-from node.cli.framework.session import confirm, run, settings_of, yes_option
+from node.cli.framework.session import confirm, current_output, run, yes_option
 from quorumq.v1 import security_pb2 as pb
 
 _COLUMNS = (
@@ -39,8 +39,7 @@ def command() -> None:
 @click.argument("name")
 @click.option("--ask-password", is_flag=True, help="Prompt for the user's password.")
 @_password_option
-@click.pass_context
-def create(ctx: click.Context, name: str, ask_password: bool, file: str | None) -> None:
+def create(name: str, ask_password: bool, file: str | None) -> None:
     """Create a user without any rights.
 
     A user without a password authenticates with a token or a client certificate.
@@ -48,64 +47,57 @@ def create(ctx: click.Context, name: str, ask_password: bool, file: str | None) 
     if ask_password and file is not None:
         raise click.UsageError("give either --ask-password or --new-password-file")
     password = new_password(file) if ask_password or file is not None else None
-    user = run(
-        ctx, lambda client: client.security.create_user(name, password=password), changes=True
-    )
-    Output(settings_of(ctx).output).one(_row(user))
+    user = run(lambda client: client.security.create_user(name, password=password), changes=True)
+    current_output().one(_row(user))
 
 
 @command.command("list")
-@click.pass_context
-def list_users(ctx: click.Context) -> None:
+def list_users() -> None:
     """List users by name."""
-    users = run(ctx, lambda client: client.security.list_users())
-    Output(settings_of(ctx).output).items([_row(user) for user in users], _COLUMNS)
+    users = run(lambda client: client.security.list_users())
+    current_output().items([_row(user) for user in users], _COLUMNS)
 
 
 @command.command("password")
 @_user_argument
 @_password_option
 @click.option("--remove", is_flag=True, help="Remove the password instead.")
-@click.pass_context
-def change_password(ctx: click.Context, name: str, file: str | None, remove: bool) -> None:
+def change_password(name: str, file: str | None, remove: bool) -> None:
     """Change a password, which ends the streams that were opened with the old one.
 
     The new password comes from a prompt, standard input or --new-password-file.
     """
     if remove and file is not None:
         raise click.UsageError("give either --remove or --new-password-file")
-    _alter(ctx, name, password="" if remove else new_password(file))
+    _alter(name, password="" if remove else new_password(file))
 
 
 @command.command("disable")
 @_user_argument
-@click.pass_context
-def disable(ctx: click.Context, name: str) -> None:
+def disable(name: str) -> None:
     """Reject all credentials of a user, and end its streams."""
-    _alter(ctx, name, disabled=True)
+    _alter(name, disabled=True)
 
 
 @command.command("enable")
 @_user_argument
-@click.pass_context
-def enable(ctx: click.Context, name: str) -> None:
+def enable(name: str) -> None:
     """Let a disabled user authenticate again."""
-    _alter(ctx, name, disabled=False)
+    _alter(name, disabled=False)
 
 
 @command.command("delete")
 @_user_argument
 @yes_option
-@click.pass_context
-def delete(ctx: click.Context, name: str, yes: bool) -> None:
+def delete(name: str, yes: bool) -> None:
     """Delete a user with its tokens, ACL entries and quota."""
     confirm(yes, "deleting a user", f"Delete user {name} with its tokens, ACL entries and quota?")
-    run(ctx, lambda client: client.security.delete_user(name), changes=True)
+    run(lambda client: client.security.delete_user(name), changes=True)
 
 
-def _alter(ctx: click.Context, name: str, **changes: Any) -> None:
-    user = run(ctx, lambda client: client.security.alter_user(name, **changes), changes=True)
-    Output(settings_of(ctx).output).one(_row(user))
+def _alter(name: str, **changes: Any) -> None:
+    user = run(lambda client: client.security.alter_user(name, **changes), changes=True)
+    current_output().one(_row(user))
 
 
 def _row(user: pb.UserInfo) -> dict[str, Any]:

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import click
 
-from node.cli.framework.output import Output, as_dict, shown_time
-from node.cli.framework.session import run, settings_of, target_of
+from node.cli.framework.output import as_dict, shown_time
+from node.cli.framework.session import current_output, current_target, run
 from node.cli.security.acls import show_entries
 
 
 @click.command("whoami")
-@click.pass_context
-def command(ctx: click.Context) -> None:
+def command() -> None:
     """Show who the cluster takes the caller for, and the rights that apply."""
-    caller = run(ctx, lambda client: client.security.whoami())
-    target, output = target_of(ctx), Output(settings_of(ctx).output)
+    caller = run(lambda client: client.security.whoami())
+    target, output = current_target(), current_output()
     row = {
         **as_dict(caller),
         "context": target.context,

@@ -10,7 +10,7 @@ from tests.conformance.delivery_backends import in_cluster
 def test_the_options_choose_the_partitions_of_the_topic(monkeypatch):
     topics = []
 
-    def run(_ctx, work, *, changes):
+    def run(work, *, changes):
         responses = []
 
         async def scenario(backend):
