@@ -41,7 +41,7 @@ def group_info(
     info.last_id.CopyFrom(id_message(last_id))
     if pending.count:
         info.first_pending.CopyFrom(id_message(next(pending.scan()).id))
-        info.last_pending.CopyFrom(id_message(pending.last.id))
+        info.last_pending.CopyFrom(id_message(pending.last_id))
     if seen is not None:
         for one in sorted(group.consumers, key=lambda one: one.name):
             info.consumers.add(

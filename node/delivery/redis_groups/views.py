@@ -14,7 +14,7 @@ from node.delivery.redis_groups.proposer import STEP_ENTRIES_MAX
 from node.delivery.redis_groups.service import Group, GroupService
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Lease
-from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Pending
+from node.partition.redis_groups.chunk import Pending
 from node.partition.redis_groups.consumers import Consumer
 from node.partition.redis_groups.context import history_of
 from node.partition.redis_groups.group import StreamGroup
@@ -61,13 +61,10 @@ def leases(queue: Queue, partition: int, session_id: str, after: int) -> Iterato
     wanted = consumer_of(queue, session_id)
     if (group := queue.group) is None or (session_id and wanted is None):
         return
-    for chunk in group.pending.chunks_from(max(0, after - _FIRST_LEASE_ID)):
-        if wanted is not None and wanted.number not in chunk.owners:
-            continue
+    for chunk in group.pending.chunks(max(0, after - _FIRST_LEASE_ID)):
         by_consumer: dict[int, list[Pending]] = {}
-        for at, number in enumerate(chunk.consumers):
-            if wanted is None or number == wanted.number:
-                by_consumer.setdefault(number, []).append(chunk[at])
+        for entry in chunk.entries(chunk.bits if wanted is None else chunk.owned_by(wanted.number)):
+            by_consumer.setdefault(entry.consumer, []).append(entry)
         for entries in by_consumer.values():
             if lease_id_of(entries[0]) > after:
                 yield _lease_info(group, partition, entries)
@@ -100,12 +97,9 @@ def entries_of(queue: Queue, lease_id: int) -> own.EntryColumns:
     offset = lease_id - _FIRST_LEASE_ID
     if (group := queue.group) is None or (first := group.pending.at_offset(offset)) is None:
         return entries
-    found = map(
-        group.pending.at_offset, range(offset, offset + CHUNK_OFFSETS - offset % CHUNK_OFFSETS)
-    )
-    for entry in found:
-        if entry is not None and entry.consumer == first.consumer:
-            add_entry(entries, entry.id, entry.offset)
+    (chunk,) = group.pending.chunks(offset, offset + 1)
+    for entry in chunk.entries(chunk.owned_by(first.consumer) & chunk.between(offset, 1 << 63)):
+        add_entry(entries, entry.id, entry.offset)
     return entries
 
 
@@ -118,13 +112,12 @@ def rows_from(queue: Queue, offset: int, count: int) -> list[tuple[int, Lease, s
     found: list[tuple[int, Lease, str]] = []
     if (group := queue.group) is None or not group.pending.held:
         return found
-    for chunk in group.pending.chunks_from(max(offset, queue.settled.floor)):
-        for at, (entry_offset, holds) in enumerate(zip(chunk.offsets, chunk.holds, strict=True)):
-            if holds and entry_offset >= offset:
-                row = Lease(entry_offset, 1, history_of(entry := chunk[at]), 0, 0)
-                found.append((lease_id_of(entry), row, holder_of(group, entry.consumer)))
-                if len(found) == count:
-                    return found
+    for chunk in group.pending.chunks(max(offset, queue.settled.floor)):
+        for entry in chunk.entries(chunk.held & chunk.between(offset, 1 << 63)):
+            row = Lease(entry.offset, 1, history_of(entry), 0, 0)
+            found.append((lease_id_of(entry), row, holder_of(group, entry.consumer)))
+            if len(found) == count:
+                return found
     return found
 
 

@@ -1,4 +1,8 @@
-"""Stores the pending entries of neighbouring offsets in columns, at 45 bytes for each."""
+"""Stores the pending entries of neighbouring offsets in columns, at 45 bytes for each.
+
+One command may remove millions of entries, so a removal only clears bits. Its rows stay in the
+columns until a checkpoint, which proceeds chunk by chunk, drops them.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,13 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress, pairwise, starmap
+from operator import lt
 from typing import NamedTuple
 
+from node.partition.offset_bits import bits_at, offsets_of, run_bits
 from node.partition.redis_groups.ids import SEQ_MASK
 from node.partition.state import VERSION_BYTE, SegmentReader
 
@@ -19,6 +27,8 @@ NO_CONSUMER = 0
 TICK_BITS = 16
 
 _TYPES = "qQQIqQB"
+_DIGITS = [bytes(b"01"[byte >> bit & 1] for byte in range(256)) for bit in range(8)]
+_MARKS = bytes.maketrans(b"ab", b"\0\1")
 _COUNT = struct.Struct("<H")
 assert sys.byteorder == "little", "checkpoints store the columns as they are in memory"
 
@@ -44,83 +54,210 @@ class Pending(NamedTuple):
 
 
 class Chunk:
-    """Has a column for each field of Pending, sorted by offset and therefore by id."""
+    """Has a column for each field of Pending except `holds`, sorted by offset and therefore by id.
+
+    Bit i of a bitmap stands for the offset `base + i`. `bits` has the pending entries, and `held`
+    those of them that hold their records.
+    """
 
     __slots__ = (
-        "_oldest",
-        "_owners",
-        "columns",
-        "consumers",
-        "holds",
-        "ms",
-        "offsets",
-        "seq",
-        "stamps",
+        *("base", "bits", "held", "last_id", "offsets", "ms", "seq", "consumers", "stamps"),
+        *("_columns", "_is_frozen", "_oldest", "_planes", "_rows"),
     )
 
-    def __init__(self) -> None:
-        self.columns = [array(code) for code in _TYPES]
-        self.offsets, self.ms, self.seq, self.consumers, self.stamps, _, self.holds = self.columns
-        self._oldest: int | None = None
-        self._owners: frozenset[int] | None = None
+    def __init__(self, base: int) -> None:
+        self.base = base
+        self.bits = self.held = self.last_id = 0
+        self._planes: list[int] = []  # Bitmap n has the rows whose consumer's number has bit n.
+        self._oldest: tuple[int, int] | None = None  # the lowest stamp, and entries that have it
+        self._set_columns([array(code) for code in _TYPES[:-1]], 0)
 
-    def __len__(self) -> int:
-        return len(self.offsets)
+    def _set_columns(self, columns: list[array[int]], rows: int) -> None:
+        self._columns, self._rows, self._is_frozen = columns, rows, False
+        self.offsets, self.ms, self.seq, self.consumers, self.stamps, _ = columns
 
-    def __getitem__(self, at: int) -> Pending:
-        return Pending(*[column[at] for column in self.columns])
+    # --- reading ---------------------------------------------------------------------------------
 
-    @property
-    def last_id(self) -> int:
-        return self.ms[-1] << 64 | self.seq[-1]
+    def entry(self, offset: int) -> Pending:
+        at, holds = bisect_left(self.offsets, offset), self.held >> offset - self.base & 1
+        _, ms, seq, consumers, stamps, counts = self._columns
+        return Pending(offset, ms[at], seq[at], consumers[at], stamps[at], counts[at], holds)
+
+    def entries(self, bits: int) -> Iterator[Pending]:
+        return map(self.entry, offsets_of(self.base, bits))
+
+    def id_at(self, row: int) -> int:
+        return self.ms[row] << 64 | self.seq[row]
+
+    def row_of(self, entry_id: int) -> int:
+        """Returns the first row whose id is not lower."""
+        ms = entry_id >> 64
+        first = bisect_left(self.ms, ms)
+        return bisect_left(self.seq, entry_id & SEQ_MASK, first, bisect_right(self.ms, ms, first))
+
+    def between(self, first: int, end: int) -> int:
+        """Returns the entries with first <= offset < end."""
+        first, end = first - self.base, end - self.base
+        bits = self.bits if end >= CHUNK_OFFSETS else self.bits & (1 << max(0, end)) - 1
+        return bits >> first << first if first > 0 else bits
+
+    def in_rows(self, first: int, end: int) -> int:
+        return self.between(self.offsets[first], self.offsets[end - 1] + 1) if first < end else 0
+
+    def owned_by(self, consumer: int) -> int:
+        bits = self.bits
+        for plane in self._planes:
+            bits = bits & plane if consumer & 1 else bits ^ bits & plane
+            consumer >>= 1
+        return 0 if consumer else bits
+
+    def owners(self, bits: int) -> Iterable[tuple[int, int]]:
+        """Returns the consumers of these entries, each with its number of them."""
+        last = self.consumers[bisect_left(self.offsets, self.base + bits.bit_length() - 1)]
+        if (count := bits.bit_count()) == 1 or self.owned_by(last) & bits == bits:
+            return ((last, count),)
+        return Counter(self.values(self.consumers, bits)).items()
+
+    def values(self, column: array[int], bits: int) -> Iterable[int]:
+        return column if bits == self._rows else compress(column, _marks(self._rows, bits))
 
     @property
     def oldest(self) -> int:
         """The lowest stamp, by which searches for idle entries skip the chunk."""
         if self._oldest is None:
-            self._oldest = min(self.stamps)
-        return self._oldest
+            stamps = list(self.values(self.stamps, self.bits))
+            offset = offsets_of(0, self.bits)[stamps.index(stamp := min(stamps))]
+            self._oldest = stamp, 1 << offset
+        return self._oldest[0]
 
     @property
-    def owners(self) -> frozenset[int]:
-        """The consumers that have entries here."""
-        if self._owners is None:
-            self._owners = frozenset(self.consumers)
-        return self._owners
+    def has_rising_ids(self) -> bool:
+        """Only an entry whose record is gone can be followed by a lower id."""
+        ids = zip(self.ms, self.seq, strict=True)
+        return self.held == self._rows or all(starmap(lt, pairwise(ids)))
 
-    def forget_summaries(self) -> None:
-        self._oldest = self._owners = None
+    # --- changing --------------------------------------------------------------------------------
 
-    def place_of(self, entry_id: int) -> int:
-        """Returns the place of the first entry whose id is not lower."""
-        ms = entry_id >> 64
-        first = bisect_left(self.ms, ms)
-        return bisect_left(self.seq, entry_id & SEQ_MASK, first, bisect_right(self.ms, ms, first))
+    def write(self, bits: int, columns: Sequence[Sequence[int]]) -> None:
+        """Adds entries of one consumer and stamp. No other may be pending within their span."""
+        offsets, _, _, consumers, stamps, _ = columns
+        first, end = bisect_left(self.offsets, offsets[0]), bisect_right(self.offsets, offsets[-1])
+        self._thaw()
+        for column, values in zip(self._columns, columns, strict=True):
+            column[first:end] = array(column.typecode, values)
+        others = ~run_bits(offsets[0] - self.base, offsets[-1] + 1 - offsets[0])
+        planes = self._planes + [0] * (consumers[0].bit_length() - len(self._planes))
+        self._planes = [
+            plane | bits if consumers[0] >> n & 1 else plane & others
+            for n, plane in enumerate(planes)
+        ]
+        if not self.bits or (self._oldest is not None and stamps[0] < self._oldest[0]):
+            self._oldest = stamps[0], bits
+        if bits > self.bits:
+            self.last_id = self.id_at(first + len(offsets) - 1)
+        self._rows = self._rows & others | bits
+        self.bits |= bits
 
-    def insert(self, at: int, columns: Sequence[Sequence[int]]) -> None:
-        for column, values in zip(self.columns, columns, strict=True):
-            column[at:at] = array(column.typecode, values)
+    def remove(self, bits: int) -> None:
+        self.bits ^= bits
+        self.held &= self.bits
+        if self._oldest is not None:
+            left = self._oldest[1] & self.bits
+            self._oldest = (self._oldest[0], left) if left else None
+        if bits > self.bits > 0:
+            last = self.base + self.bits.bit_length() - 1
+            self.last_id = self.id_at(bisect_left(self.offsets, last))
 
-    def delete(self, first: int, end: int) -> None:
-        for column in self.columns:
-            del column[first:end]
+    def limit_stamps(self, stamp_max: int) -> None:
+        self._thaw()
+        self.stamps[:], self._oldest = array("q", [min(n, stamp_max) for n in self.stamps]), None
 
-    def encode(self) -> bytes:
-        """Returns the segment. A column with one value throughout stores it once."""
-        parts = [VERSION_BYTE, _COUNT.pack(len(self))]
-        for column in self.columns:
-            data = column.tobytes()
-            first = data[: column.itemsize]
-            parts += (b"\1", first) if data == first * len(column) else (b"\0", data)
-        return b"".join(parts)
+    def drop_removed_rows(self) -> None:
+        if self._rows != self.bits:
+            self._set_columns(_selected(self._columns, self._rows, self.bits), self.bits)
 
-    @classmethod
-    def decode(cls, name: bytes, data: bytes) -> Chunk:
-        reader, chunk = SegmentReader(name, data), cls()
+    def _thaw(self) -> None:
+        if self._is_frozen:
+            self._set_columns([column[:] for column in self._columns], self._rows)
+
+    # --- checkpoints -----------------------------------------------------------------------------
+
+    def freeze(self) -> Callable[[], bytes]:
+        """Returns the encoder of the present entries. A column with one value stores it once."""
+        self._is_frozen = True
+        columns, rows, bits, held = self._columns, self._rows, self.bits, self.held
+
+        def encode() -> bytes:
+            kept = _selected(columns, rows, bits)
+            if self._columns is columns:
+                self._set_columns(kept, bits)
+            parts = [VERSION_BYTE, _COUNT.pack(bits.bit_count())]
+            for column in (*kept, array("B", _marks(bits, held))):
+                data = column.tobytes()
+                first = data[: column.itemsize]
+                parts += (b"\1", first) if data == first * len(column) else (b"\0", data)
+            return b"".join(parts)
+
+        return encode
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        reader, holds = SegmentReader(name, data), array("B")
         (count,) = reader.numbers(_COUNT)
-        for column in chunk.columns:
+        for column in (*self._columns, holds):
             if reader.take(1) == b"\1":
                 column.frombytes(reader.take(column.itemsize) * count)
             else:
                 column.frombytes(reader.take(column.itemsize * count))
-        return chunk
+        self.bits = self._rows = bitmap(self.base, self.offsets)
+        self.held, self.last_id = sum(self._planes_of(holds)), self.id_at(-1)
+        self._planes = self._planes_of(self.consumers)
+
+    def _planes_of(self, column: array[int]) -> list[int]:
+        if column == column[:1] * len(column):
+            return [self.bits * (column[0] >> n & 1) for n in range(column[0].bit_length())]
+        size, by_offset = column.itemsize, column
+        if len(column) < CHUNK_OFFSETS:
+            by_offset = array(column.typecode, bytes(size * CHUNK_OFFSETS))
+            for offset, value in zip(self.offsets, column, strict=True):
+                by_offset[offset - self.base] = value
+        data, count = by_offset.tobytes(), max(column).bit_length()
+        return [int(data[n // 8 :: size].translate(_DIGITS[n % 8])[::-1], 2) for n in range(count)]
+
+
+def bitmap(base: int, offsets: Sequence[int]) -> int:
+    """Returns the bits of some sorted offsets of one chunk."""
+    if offsets[-1] - offsets[0] < len(offsets):
+        return run_bits(offsets[0] - base, len(offsets))
+    return bits_at([offset - base for offset in offsets], CHUNK_OFFSETS)
+
+
+def by_chunk(runs: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yields the chunk numbers and bits of (first, count) runs. It joins rising neighbours."""
+    key = bits = 0
+    for first, count in runs:
+        while count > 0:
+            number, place = divmod(first, CHUNK_OFFSETS)
+            if bits and (number != key or bits >> place):
+                yield key, bits
+                bits = 0
+            taken = min(count, CHUNK_OFFSETS - place)
+            key, bits = number, bits | run_bits(place, taken)
+            first, count = first + taken, count - taken
+    if bits:
+        yield key, bits
+
+
+def _marks(rows: int, bits: int) -> bytes:
+    """Returns a byte for each of `rows`, which is 1 if it is among `bits`.
+
+    Adding the ASCII digits of both gives "`" for no row, "a" for a row and "b" for a chosen one.
+    """
+    total = sum(int.from_bytes(f"{one:0{CHUNK_OFFSETS}b}".encode()) for one in (rows, bits))
+    return total.to_bytes(CHUNK_OFFSETS, "little").translate(_MARKS, b"`")
+
+
+def _selected(columns: list[array[int]], rows: int, bits: int) -> list[array[int]]:
+    if rows == bits:
+        return [column[:] for column in columns]
+    marks = _marks(rows, bits)
+    return [array(column.typecode, list(compress(column, marks))) for column in columns]

@@ -73,7 +73,7 @@ def _take(
     at_ms: int,
     result: pb.StepResult,
 ) -> None:
-    if entry.offset in context.group.staged:
+    if context.group.pending.is_staged(entry.offset):
         return
     if step.HasField("retry_count"):
         deliveries = step.retry_count

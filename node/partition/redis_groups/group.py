@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+from operator import itemgetter
+
 from google.protobuf.message import DecodeError
 
 from node.partition.offset_bits import SettledOffsets
-from node.partition.redis_groups.chunk import TICK_BITS
+from node.partition.redis_groups.chunk import TICK_BITS, by_chunk
 from node.partition.redis_groups.consumers import ConsumerTable
 from node.partition.redis_groups.ids import id_message, id_of
 from node.partition.redis_groups.repeats import RecentSteps
@@ -26,15 +29,13 @@ class StreamGroup:
 
     `last_id` is the highest id that was delivered or set, and None if only the cursor is known.
     `entries_read` is None if it is unknown. The group `is_shared` once anything else has moved the
-    cursor over records; only the queue's backlog then gives its lag. `staged` maps the offsets of
-    pending entries to the open transactions that acknowledge them.
+    cursor over records; only the queue's backlog then gives its lag.
     """
 
     def __init__(self, settled: SettledOffsets) -> None:
         self.pending = PendingTable(settled)
         self.consumers = ConsumerTable()
         self.recent = RecentSteps()
-        self.staged: dict[int, int] = {}
         self.last_id: int | None = None
         self.entries_read: int | None = None
         self.is_created = False  # by XGROUP CREATE
@@ -80,9 +81,9 @@ class StreamGroup:
             next_consumer=self.consumers.next_number,
             ticks=self._ticks,
             callers=self.recent.messages(),
-            staged_offsets=self.staged,
-            staged_transactions=self.staged.values(),
         )
+        for acks in self.pending.staged.values():
+            head.MergeFrom(acks.stored)
         return [
             (prefix + b"head", lambda: VERSION_BYTE + head.SerializeToString()),
             *self.consumers.freeze(prefix + b"consumers/"),
@@ -112,7 +113,10 @@ class StreamGroup:
         self.is_created, self.is_shared = head.is_created, head.is_shared
         self.consumers.next_number, self._ticks = head.next_consumer, head.ticks
         self.recent.restore(head.callers)
-        self.staged = dict(zip(head.staged_offsets, head.staged_transactions, strict=True))
+        staged = zip(head.staged_transactions, head.staged_offsets, strict=True)
+        for transaction, own in groupby(staged, itemgetter(0)):
+            for key, bits in by_chunk((offset, 1) for _, offset in own):
+                self.pending.stage(transaction, key, bits)
 
 
 def idle_stamp_max(now_ms: int, min_idle_ms: int) -> int:

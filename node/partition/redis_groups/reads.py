@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from itertools import islice
 
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.queues.rows import within
-from node.partition.redis_groups.chunk import Chunk, Pending
+from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending
 from node.partition.redis_groups.context import StepContext, delivered_again
 from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_groups.group import PENDING_MAX, idle_stamp_max
@@ -148,27 +148,25 @@ def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pendi
     """Returns up to `count` claimable entries with the lowest stamps, and changes nothing."""
     group, machine = context.group, context.machine
 
-    def claimable(chunk: Chunk) -> Iterator[tuple[int, int, int]]:
-        base, stamps = chunk.offsets[0], chunk.stamps
-        stored = machine.stored_bits(base, chunk.offsets[-1] + 1 - base)
-        for at in sorted(range(len(chunk)), key=stamps.__getitem__):
-            if stamps[at] > stamp_max:
-                return
-            if stored >> (offset := chunk.offsets[at]) - base & 1 and offset not in group.staged:
-                yield stamps[at], offset, at
+    def claimable(chunk: Chunk) -> Iterator[tuple[int, int]]:
+        stored = machine.stored_bits(chunk.base, CHUNK_OFFSETS)
+        if bits := stored & group.pending.unstaged(chunk.base // CHUNK_OFFSETS):
+            stamps, offsets = list(chunk.values(chunk.stamps, bits)), offsets_of(chunk.base, bits)
+            for at in sorted(range(len(stamps)), key=stamps.__getitem__):
+                yield stamps[at], offsets[at]
 
     # An item stands for a chunk until it is opened, and then for the chunk's oldest entry left.
     heap = [
-        (chunk.oldest, chunk.offsets[0], -1, chunk, claimable(chunk))
-        for chunk in group.pending.chunks_from(machine.first_offset)
+        (chunk.oldest, chunk.base, False, chunk, claimable(chunk))
+        for chunk in group.pending.chunks(machine.first_offset)
         if chunk.oldest <= stamp_max
     ]
     heapify(heap)
     found: list[Pending] = []
     while heap and len(found) < count:
-        _, _, at, chunk, rest = heappop(heap)
-        if at >= 0:
-            found.append(chunk[at])
-        if (following := next(rest, None)) is not None:
-            heappush(heap, (*following, chunk, rest))
+        _, offset, is_open, chunk, rest = heappop(heap)
+        if is_open:
+            found.append(chunk.entry(offset))
+        if (following := next(rest, None)) is not None and following[0] <= stamp_max:
+            heappush(heap, (*following, True, chunk, rest))
     return found

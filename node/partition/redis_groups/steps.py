@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
-from node.partition.offset_bits import bits_at, run_bits
+from node.partition.offset_bits import run_bits
 from node.partition.partition import Partition
 from node.partition.redis_groups import claims, references
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS
@@ -36,7 +36,7 @@ def change_group(machine: Partition, data: bytes) -> tuple[Reply, tuple[Effect, 
     for step in change.steps:
         if (result := group.recent.result_of(step)) is None:
             result = pb.StepResult()
-            if group.staged and step.kind in _SETTLING and _is_staged(group, step):
+            if group.pending.staged and step.kind in _SETTLING and _is_staged(group, step):
                 result.is_postponed = True
             elif step.kind == _Step.KIND_READ_NEW:
                 assert new_entries is not None, "a read without a window"
@@ -53,7 +53,7 @@ def change_group(machine: Partition, data: bytes) -> tuple[Reply, tuple[Effect, 
 
 def _is_staged(group: StreamGroup, step: pb.GroupStep) -> bool:
     entries = map(group.pending.get, ids_of(step.entries))
-    return any(entry is not None and entry.offset in group.staged for entry in entries)
+    return any(entry is not None and group.pending.is_staged(entry.offset) for entry in entries)
 
 
 def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
@@ -80,14 +80,12 @@ def _set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) ->
     queue.seek(position, is_for_group=True)
     queue.settled.move(0)
     done = 0
-    for chunk in pending.chunks_from(machine.first_offset):
-        base = chunk.offsets[0] - chunk.offsets[0] % CHUNK_OFFSETS
-        if (count := min(CHUNK_OFFSETS, position - base)) <= 0:
-            break
-        held = bits_at([offset - base for offset in chunk.offsets], CHUNK_OFFSETS)
-        held &= machine.stored_bits(base, count)
-        pending.hold(base, held)
-        queue.settled.add_run(done, base)
+    for chunk in pending.chunks(machine.first_offset, position):
+        base, count = chunk.base, min(CHUNK_OFFSETS, position - chunk.base)
+        held = chunk.bits & machine.stored_bits(base, count)
+        pending.set_held(chunk, chunk.held | held)
+        if done < base:
+            queue.settled.add_run(done, base)
         queue.settled.add(base, run_bits(0, count) ^ held)
         done = base + count
     queue.settled.add_run(done, position)
@@ -112,9 +110,7 @@ def _delete_consumer(context: StepContext, step: pb.GroupStep, result: pb.StepRe
     """As in Redis, the consumer's pending entries are never delivered again."""
     group = context.group
     if (consumer := group.consumers.get(step.consumer)) is not None:
-        result.count = group.pending.by_consumer.get(consumer.number, 0)
-        if result.count:
-            group.pending.remove_consumer(consumer.number)
+        result.count = group.pending.remove_consumer(consumer.number)
         group.consumers.remove(consumer)
 
 

@@ -2,7 +2,7 @@
 
 Other leases share a row per delivery, which costs hundreds of bytes. These may be a million single
 deliveries, must keep their ids after their records are gone, and are listed and claimed in id
-order, so they are stored in columns. A run of neighbours is added or removed as one slice.
+order, so they are stored in columns. Commands change a whole chunk with a few bit operations.
 """
 
 from __future__ import annotations
@@ -10,18 +10,28 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from functools import partial
-from itertools import chain, compress
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import compress, pairwise
 from operator import itemgetter
 
-from node.partition.offset_bits import SettledOffsets, bits_at
-from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending
+from node.partition.offset_bits import SettledOffsets, offsets_of, run_bits
+from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending, bitmap
 from node.partition.redis_groups.ids import ID_MAX
 from node.partition.state import FrozenSegment
+from node.v1.pending_pb2 import GroupCheckpoint
 
 ANY_STAMP = 1 << 63
-_SINGLE_REMOVALS_MAX = 32  # From so many in a chunk on, rewriting it is cheaper.
+
+
+@dataclass(slots=True)
+class StagedAcks:
+    """Holds the offsets that one open transaction acknowledges. Their counts and their stored form
+    are kept up to date, because a commit or a checkpoint has no time to visit each."""
+
+    keys: dict[int, None] = field(default_factory=dict)  # of their chunks
+    by_consumer: Counter[int] = field(default_factory=Counter)  # of those that are pending
+    stored: GroupCheckpoint = field(default_factory=GroupCheckpoint)
 
 
 class PendingTable:
@@ -34,26 +44,29 @@ class PendingTable:
     def __init__(self, settled: SettledOffsets) -> None:
         self.count = self.held = 0
         self.by_consumer: dict[int, int] = {}
+        self.staged: dict[int, StagedAcks] = {}  # by transaction
         self._settled = settled
-        self._chunks: dict[int, Chunk] = {}  # by offset // CHUNK_OFFSETS
+        self._chunks: dict[int, Chunk] = {}  # by key, which is offset // CHUNK_OFFSETS
         self._keys: list[int] = []  # sorted
         self._changed: dict[int, None] = {}  # since the last checkpoint
+        self._staged_bits: dict[int, dict[int, int]] = {}  # by key and transaction
+        # XSETID can lower the ids after a trim. A search among such ids must not meet removed
+        # rows, because replicas drop those at different times and would find different entries.
+        self._has_rising_ids = True
 
     # --- reading ---------------------------------------------------------------------------------
 
     @property
-    def last(self) -> Pending:
-        return self._chunks[self._keys[-1]][-1]
+    def last_id(self) -> int:
+        return self._chunks[self._keys[-1]].last_id
 
     def get(self, entry_id: int) -> Pending | None:
         found = self._locate(entry_id)
-        return None if found is None else self._chunks[found[0]][found[1]]
+        return None if found is None else found[0].entry(found[0].offsets[found[1]])
 
     def at_offset(self, offset: int) -> Pending | None:
-        if (chunk := self._chunks.get(offset // CHUNK_OFFSETS)) is None:
-            return None
-        at = bisect_left(chunk.offsets, offset)
-        return chunk[at] if at < len(chunk) and chunk.offsets[at] == offset else None
+        chunk = self._chunks.get(offset // CHUNK_OFFSETS)
+        return chunk.entry(offset) if chunk and chunk.bits >> offset - chunk.base & 1 else None
 
     def scan(
         self,
@@ -67,35 +80,33 @@ class PendingTable:
         if consumer is not None and consumer not in self.by_consumer:
             return
         for place in range(self._key_place(first_id), len(self._keys)):
-            chunk = self._chunks[self._keys[place]]
-            end = len(chunk) if chunk.last_id <= last_id else chunk.place_of(last_id + 1)
-            is_owned = consumer is None or consumer in chunk.owners
-            if is_owned and (stamp_max == ANY_STAMP or chunk.oldest <= stamp_max):
-                consumers, stamps = chunk.consumers, chunk.stamps
-                for at in range(chunk.place_of(first_id), end):
-                    if stamps[at] <= stamp_max and consumer in (None, consumers[at]):
-                        yield chunk[at]
-            if end < len(chunk):
+            chunk = self._searchable(place)
+            end = len(chunk.offsets) if chunk.last_id <= last_id else chunk.row_of(last_id + 1)
+            bits = chunk.bits if consumer is None else chunk.owned_by(consumer)
+            if bits and (stamp_max == ANY_STAMP or chunk.oldest <= stamp_max):
+                bits &= chunk.in_rows(chunk.row_of(first_id), end)
+                offsets: Iterable[int] = offsets_of(chunk.base, bits)
+                if stamp_max != ANY_STAMP:
+                    stamps = chunk.values(chunk.stamps, bits)
+                    offsets = compress(offsets, [stamp <= stamp_max for stamp in stamps])
+                yield from map(chunk.entry, offsets)
+            if end < len(chunk.offsets):
                 return
 
-    def chunks_from(self, offset: int) -> list[Chunk]:
-        return [self._chunks[key] for key in self._keys_within(offset, ANY_STAMP)]
+    def chunks(self, first: int = 0, end: int = 1 << 63) -> list[Chunk]:
+        """Returns the chunks that overlap first <= offset < end."""
+        keys = self._keys
+        stop = bisect_left(keys, (end - 1) // CHUNK_OFFSETS + 1)
+        return [self._chunks[key] for key in keys[bisect_left(keys, first // CHUNK_OFFSETS) : stop]]
 
     def bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on are pending."""
-        places = [
-            offset - base
-            for key, first, end in self._slices(base, base + count)
-            for offset in self._chunks[key].offsets[first:end]
-        ]
-        return bits_at(places, count) if places else 0
+        chunks, shift = self.chunks(base, base + count), base % CHUNK_OFFSETS
+        bits = sum(chunk.bits << chunk.base - base + shift for chunk in chunks)
+        return bits >> shift & run_bits(0, count)
 
-    def count_between(self, first: int, end: int) -> int:
-        """Returns the number of entries with first <= offset < end."""
-        return sum(stop - begin for _, begin, stop in self._slices(first, end))
-
-    def runs(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[int, int, int] | None]:
-        """Yields the key and the places of each run of neighbours among the ids, and None for an id
+    def runs(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[Chunk, int] | None]:
+        """Yields the chunk and the bits of each run of neighbours among the ids, and None for an id
         that is not pending. The caller may remove a run before it takes the next."""
         all_ms, all_seq, done = array("Q", ms), array("Q", seq), 0
         while done < len(all_ms):
@@ -103,56 +114,41 @@ class PendingTable:
                 done += 1
                 yield None
                 continue
-            key, at = found
-            chunk = self._chunks[key]
-            count = min(len(all_ms) - done, len(chunk) - at)
+            chunk, at = found
+            count = min(len(all_ms) - done, len(chunk.offsets) - at)
             while count > 1 and (
                 chunk.seq[at : at + count] != all_seq[done : done + count]
                 or chunk.ms[at : at + count] != all_ms[done : done + count]
             ):
                 count //= 4 if count > 4 else count
             done += count
-            yield key, at, at + count
+            yield chunk, chunk.in_rows(at, at + count)
 
     def _key_place(self, entry_id: int) -> int:
         return bisect_left(self._keys, entry_id, key=lambda key: self._chunks[key].last_id)
 
-    def _locate(self, entry_id: int) -> tuple[int, int] | None:
+    def _searchable(self, place: int) -> Chunk:
+        chunk = self._chunks[self._keys[place]]
+        if not self._has_rising_ids:
+            chunk.drop_removed_rows()
+        return chunk
+
+    def _locate(self, entry_id: int) -> tuple[Chunk, int] | None:
         if (place := self._key_place(entry_id)) == len(self._keys):
             return None
-        chunk = self._chunks[key := self._keys[place]]
-        at = chunk.place_of(entry_id)
-        return (key, at) if chunk.ms[at] << 64 | chunk.seq[at] == entry_id else None
-
-    def _keys_within(self, first: int, end: int) -> list[int]:
-        keys = self._keys
-        stop = bisect_left(keys, (end - 1) // CHUNK_OFFSETS + 1)
-        return keys[bisect_left(keys, first // CHUNK_OFFSETS) : stop]
-
-    def _slices(self, first: int, end: int) -> Iterator[tuple[int, int, int]]:
-        """Yields the key and the places of each chunk's entries with first <= offset < end."""
-        for key in self._keys_within(first, end):
-            offsets = self._chunks[key].offsets
-            if (begin := bisect_left(offsets, first)) < (stop := bisect_left(offsets, end)):
-                yield key, begin, stop
+        chunk = self._searchable(place)
+        at = chunk.row_of(entry_id)
+        is_pending = (
+            chunk.id_at(at) == entry_id and chunk.bits >> chunk.offsets[at] - chunk.base & 1
+        )
+        return (chunk, at) if is_pending else None
 
     # --- changing --------------------------------------------------------------------------------
 
     def put(self, entry: Pending) -> None:
         """Adds an entry, or replaces the one with its offset."""
-        key = entry.offset // CHUNK_OFFSETS
-        chunk = self._changing(key)
-        at = bisect_left(chunk.offsets, entry.offset)
-        if at < len(chunk) and chunk.offsets[at] == entry.offset:
-            self._tally(chunk.consumers[at], -1)
-            self.held -= chunk.holds[at]
-            for column, value in zip(chunk.columns, entry, strict=True):
-                column[at] = value
-        else:
-            for column, value in zip(chunk.columns, entry, strict=True):
-                column.insert(at, value)
-        self._tally(entry.consumer, 1)
-        self.held += entry.holds
+        chunk = self._chunk_for(entry.offset, entry.id)
+        self._write(chunk, 1 << entry.offset - chunk.base, list(zip(entry[:-1])), entry.holds)
 
     def add_delivered(
         self, offsets: list[int], ms: list[int], seq: list[int], consumer: int, stamp: int
@@ -160,139 +156,150 @@ class PendingTable:
         """Adds or replaces sorted entries, as delivered once and holding their records."""
         first = 0
         while first < len(offsets):
-            key = offsets[first] // CHUNK_OFFSETS
-            end = bisect_left(offsets, (key + 1) * CHUNK_OFFSETS, first)
-            chunk, count = self._changing(key), end - first
-            if chunk and chunk.offsets[-1] >= offsets[first]:
+            chunk = self._chunk_for(offsets[first], ms[first] << 64 | seq[first])
+            end = bisect_left(offsets, chunk.base + CHUNK_OFFSETS, first)
+            bits = bitmap(chunk.base, offsets[first:end])
+            if chunk.between(offsets[first], offsets[end - 1]) & ~bits:
                 for at in range(first, end):
                     self.put(Pending(offsets[at], ms[at], seq[at], consumer, stamp, 1, 1))
             else:
-                common = [[value] * count for value in (consumer, stamp, 1, 1)]
-                chunk.insert(
-                    len(chunk), [offsets[first:end], ms[first:end], seq[first:end], *common]
+                common = [[value] * (end - first) for value in (consumer, stamp, 1)]
+                self._write(
+                    chunk, bits, [offsets[first:end], ms[first:end], seq[first:end], *common], 1
                 )
-                self._tally(consumer, count)
-                self.held += count
             first = end
 
     def remove_ids(self, ms: Sequence[int], seq: Sequence[int]) -> int:
         """Removes those of the entries that are pending, and returns their number."""
-        before = self.count
-        for run in filter(None, self.runs(ms, seq)):
-            self._remove(*run)
-        return before - self.count
+        return sum(self._remove(*run) for run in self.runs(ms, seq) if run)
 
     def remove_range(self, first: int, end: int) -> int:
         """Removes the entries with first <= offset < end, and returns their number."""
-        before = self.count
-        for found in self._slices(first, end):
-            self._remove(*found)
-        return before - self.count
+        return self._remove_all({one: one.between(first, end) for one in self.chunks(first, end)})
 
     def remove_ranges(self, ranges: Sequence[tuple[int, int]]) -> int:
         """Does the same for sorted ranges, at a cost that follows the entries among them."""
-        before = self.count
-        for key in self._keys_within(ranges[0][0], ranges[-1][1]) if ranges else ():
-            if key not in self._chunks:  # A range of an earlier chunk has emptied it.
-                continue
-            offsets = self._chunks[key].offsets
-            begin = bisect_right(ranges, offsets[0], key=itemgetter(1))
-            near = ranges[begin : bisect_right(ranges, offsets[-1], key=itemgetter(0))]
-            if len(near) < _SINGLE_REMOVALS_MAX:
-                for first, end in near:
-                    self.remove_range(first, end)
-            else:
-                bounds = list(chain.from_iterable(near))
-                self._remove_marked(key, [bisect_right(bounds, n) % 2 == 1 for n in offsets])
-        return before - self.count
+        removed = {}
+        for chunk in self.chunks(ranges[0][0], ranges[-1][1]) if ranges else ():
+            begin = bisect_right(ranges, chunk.offsets[0], key=itemgetter(1))
+            near = ranges[begin : bisect_right(ranges, chunk.offsets[-1], key=itemgetter(0))]
+            removed[chunk] = sum(chunk.between(*one) for one in near)
+        return self._remove_all(removed)
 
-    def remove_offsets(self, offsets: Sequence[int]) -> int:
-        """Removes those of the sorted offsets that are pending, and returns their number."""
-        before, done = self.count, 0
-        while done < len(offsets):
-            key = offsets[done] // CHUNK_OFFSETS
-            end = bisect_left(offsets, (key + 1) * CHUNK_OFFSETS, done)
-            if end - done < _SINGLE_REMOVALS_MAX:
-                for offset in offsets[done:end]:
-                    self.remove_range(offset, offset + 1)
-            elif (chunk := self._chunks.get(key)) is not None:
-                self._remove_marked(
-                    key, list(map(set(offsets[done:end]).__contains__, chunk.offsets))
-                )
-            done = end
-        return before - self.count
-
-    def remove_consumer(self, consumer: int) -> None:
-        for key in [key for key in self._keys if consumer in self._chunks[key].owners]:
-            self._remove_marked(key, list(map(consumer.__eq__, self._chunks[key].consumers)))
+    def remove_consumer(self, consumer: int) -> int:
+        count = self.by_consumer.pop(consumer, 0)
+        for acks in self.staged.values():
+            del acks.by_consumer[consumer]
+        for chunk in self.chunks() if count else ():
+            self._clear(chunk, chunk.owned_by(consumer))
+        return count
 
     def let_go(self, first: int, end: int) -> None:
         """Keeps the entries with first <= offset < end pending, but without their records."""
-        for key, begin, stop in self._slices(first, end) if self.held else ():
-            holds = self._chunks[key].holds
-            if held := holds[begin:stop].tobytes().count(1):
-                holds[begin:stop] = array("B", bytes(stop - begin))
-                self.held -= held
-                self._changed[key] = None
+        for chunk in self.chunks(first, end) if self.held else ():
+            if bits := chunk.held & chunk.between(first, end):
+                self.set_held(chunk, chunk.held ^ bits)
 
-    def hold(self, base: int, bits: int) -> None:
-        """Makes the entries at these offsets of the chunk at `base` hold their records."""
-        chunk = self._changing(base // CHUNK_OFFSETS)
-        for at, offset in enumerate(chunk.offsets):
-            if bits >> offset - base & 1 and not chunk.holds[at]:
-                chunk.holds[at] = 1
-                self.held += 1
+    def set_held(self, chunk: Chunk, bits: int) -> None:
+        self.held += bits.bit_count() - chunk.held.bit_count()
+        chunk.held = bits
+        self._changed[chunk.base // CHUNK_OFFSETS] = None
 
     def limit_stamps(self, stamp_max: int) -> None:
         for key, chunk in self._chunks.items():
             if max(chunk.stamps) > stamp_max:
-                self._changing(key).stamps[:] = array(
-                    "q", [min(n, stamp_max) for n in chunk.stamps]
-                )
+                chunk.limit_stamps(stamp_max)
+                self._changed[key] = None
 
-    def _changing(self, key: int) -> Chunk:
-        if (chunk := self._chunks.get(key)) is None:
-            chunk = self._chunks[key] = Chunk()
+    def _chunk_for(self, offset: int, entry_id: int) -> Chunk:
+        """Returns the chunk for a new entry, and notes if its id is not above the one before."""
+        self._has_rising_ids |= not self._keys
+        if (chunk := self._chunks.get(key := offset // CHUNK_OFFSETS)) is None:
+            chunk = self._chunks[key] = Chunk(key * CHUNK_OFFSETS)
             insort(self._keys, key)
-        chunk.forget_summaries()
-        self._changed[key] = None
+        if row := bisect_left(chunk.offsets, offset):
+            self._has_rising_ids &= chunk.id_at(row - 1) < entry_id
+        elif place := bisect_left(self._keys, key):
+            self._has_rising_ids &= self._chunks[self._keys[place - 1]].id_at(-1) < entry_id
         return chunk
 
-    def _remove(self, key: int, first: int, end: int) -> None:
-        chunk = self._changing(key)
-        if held := list(compress(chunk.offsets[first:end], chunk.holds[first:end])):
-            base, span = held[0], held[-1] - held[0] + 1
-            places = range(span) if len(held) == span else [offset - base for offset in held]
-            self._settled.add(base, bits_at(places, span))
-            self.held -= len(held)
-        self._tally_all(chunk.consumers[first:end], -1)
-        chunk.delete(first, end)
-        if not chunk:
-            del self._chunks[key], self._keys[bisect_left(self._keys, key)]
+    def _write(self, chunk: Chunk, bits: int, columns: Sequence[Sequence[int]], holds: int) -> None:
+        if replaced := chunk.bits & bits:
+            self._tally(chunk, replaced, -1)
+            self.held -= (chunk.held & bits).bit_count()
+            chunk.remove(replaced)
+        chunk.write(bits, columns)
+        self.count += len(columns[0]) - replaced.bit_count()
+        self._tally(chunk, bits, 1)
+        self.set_held(chunk, chunk.held | bits if holds else chunk.held)
 
-    def _remove_marked(self, key: int, marks: list[bool]) -> None:
-        """Moves the marked entries to the end of their chunk, and removes them as one slice."""
-        chunk, kept = self._chunks[key], marks.count(False)
-        if kept == len(marks):
-            return
-        if kept:
-            reorder = itemgetter(*sorted(range(len(marks)), key=marks.__getitem__))
-            for column in chunk.columns:
-                if column != column[:1] * len(column):
-                    column[:] = array(column.typecode, reorder(column))
-        self._remove(key, kept, len(marks))
+    def _remove(self, chunk: Chunk, bits: int) -> int:
+        self._tally(chunk, bits, -1)
+        return self._clear(chunk, bits)
 
-    def _tally_all(self, consumers: array[int], sign: int) -> None:
-        if consumers == consumers[:1] * len(consumers):
-            self._tally(consumers[0], sign * len(consumers))
-        else:
-            for consumer, count in Counter(consumers).items():
-                self._tally(consumer, sign * count)
+    def _remove_all(self, removed: dict[Chunk, int]) -> int:
+        """Counts the consumers of the entries that stay instead, if those are far fewer."""
+        if 2 * sum(map(int.bit_count, removed.values())) <= self.count + CHUNK_OFFSETS:
+            return sum(self._remove(chunk, bits) for chunk, bits in removed.items() if bits)
+        count = sum(self._clear(chunk, bits) for chunk, bits in removed.items())
+        for counts in (self.by_consumer, *(acks.by_consumer for acks in self.staged.values())):
+            counts.clear()
+        for chunk in self._chunks.values():
+            self._tally(chunk, chunk.bits, 1)
+        return count
 
-    def _tally(self, consumer: int, change: int) -> None:
-        self.count += change
-        if count := self.by_consumer.pop(consumer, 0) + change:
-            self.by_consumer[consumer] = count
+    def _clear(self, chunk: Chunk, bits: int) -> int:
+        """Removes entries, but leaves the counts of their consumers to the caller."""
+        if count := bits.bit_count():
+            if held := chunk.held & bits:
+                self._settled.add(chunk.base, held)
+            self.count, self.held = self.count - count, self.held - held.bit_count()
+            chunk.remove(bits)
+            self._changed[key := chunk.base // CHUNK_OFFSETS] = None
+            if not chunk.bits:
+                del self._chunks[key], self._keys[bisect_left(self._keys, key)]
+        return count
+
+    def _tally(self, chunk: Chunk, bits: int, sign: int) -> None:
+        _add(self.by_consumer, chunk.owners(bits), sign)
+        for transaction, staged in self._staged_bits.get(chunk.base // CHUNK_OFFSETS, {}).items():
+            if staged & bits:
+                _add(self.staged[transaction].by_consumer, chunk.owners(staged & bits), sign)
+
+    # --- transactions ----------------------------------------------------------------------------
+
+    def is_staged(self, offset: int) -> bool:
+        key, place = divmod(offset, CHUNK_OFFSETS)
+        return bool(sum(self._staged_bits.get(key, {}).values()) >> place & 1)
+
+    def unstaged(self, key: int, own_transaction: int = -1) -> int:
+        """Returns the entries of a chunk that no other transaction acknowledges."""
+        chunk, staged = self._chunks.get(key), self._staged_bits.get(key, {})
+        others = sum(staged.values()) - staged.get(own_transaction, 0)
+        return chunk.bits & ~others if chunk else 0
+
+    def stage(self, transaction: int, key: int, bits: int) -> None:
+        acks = self.staged.setdefault(transaction, StagedAcks())
+        staged = self._staged_bits.setdefault(key, {})
+        bits &= ~staged.get(transaction, 0)
+        staged[transaction], acks.keys[key] = staged.get(transaction, 0) | bits, None
+        acks.stored.staged_offsets.extend(offsets_of(key * CHUNK_OFFSETS, bits))
+        acks.stored.staged_transactions.extend([transaction] * bits.bit_count())
+        if (chunk := self._chunks.get(key)) and chunk.bits & bits:
+            _add(acks.by_consumer, chunk.owners(chunk.bits & bits), 1)
+
+    def end_transaction(self, transaction: int, *, is_committed: bool) -> int:
+        """Returns the number of entries that it has removed."""
+        acks, count = self.staged.pop(transaction), 0
+        for key in sorted(acks.keys):
+            bits = self._staged_bits[key].pop(transaction)
+            if not self._staged_bits[key]:
+                del self._staged_bits[key]
+            if is_committed and (chunk := self._chunks.get(key)):
+                count += self._clear(chunk, chunk.bits & bits)
+        if is_committed:
+            _add(self.by_consumer, acks.by_consumer.items(), -1)
+        return count
 
     # --- checkpoints -----------------------------------------------------------------------------
 
@@ -300,16 +307,23 @@ class PendingTable:
         self._changed.update(dict.fromkeys(self._keys))
 
     def freeze(self, prefix: bytes) -> list[FrozenSegment]:
-        """Encodes the changed chunks at once, because they are modified in place."""
         changed, self._changed = self._changed, {}
         chunks = ((key, self._chunks.get(key)) for key in changed)
-        return [
-            (prefix + b"%016x" % key, partial(bytes, chunk.encode()) if chunk else None)
-            for key, chunk in chunks
-        ]
+        return [(prefix + b"%016x" % key, one.freeze() if one else None) for key, one in chunks]
 
     def restore(self, name: bytes, key: int, data: bytes) -> None:
-        chunk = self._chunks[key] = Chunk.decode(name, data)
-        insort(self._keys, key)
-        self._tally_all(chunk.consumers, 1)
-        self.held += chunk.holds.tobytes().count(1)
+        chunk = self._chunks[key] = Chunk(key * CHUNK_OFFSETS)
+        chunk.restore(name, data)
+        self._keys.insert(place := bisect_left(self._keys, key), key)
+        near = [self._chunks[one] for one in self._keys[max(0, place - 1) : place + 2]]
+        is_in_order = all(one.last_id < later.id_at(0) for one, later in pairwise(near))
+        self._has_rising_ids &= is_in_order and chunk.has_rising_ids
+        self._tally(chunk, chunk.bits, 1)
+        self.count += chunk.bits.bit_count()
+        self.held += chunk.held.bit_count()
+
+
+def _add(counts: dict[int, int], changes: Iterable[tuple[int, int]], sign: int) -> None:
+    for consumer, change in changes:
+        if count := counts.pop(consumer, 0) + sign * change:
+            counts[consumer] = count

@@ -288,3 +288,47 @@ def test_many_pending_entries_are_small_and_a_checkpoint_writes_only_changes() -
     p.step(Step.KIND_ACK, entries=columns([20_000]))
     changed = [name for name, _ in p.machine.freeze().changed_segments() if b"/pending/" in name]
     assert len(changed) == 1
+
+
+def test_commands_for_all_pending_entries_visit_none_of_them(monkeypatch) -> None:
+    p, ref = Group(3_000), TransactionRef(1, 1, 1_000_000)
+    for name in NAMES * 10:
+        p.read(name, 100)
+    p.apply(StageInputs(p.stamp(), ref, (QueueAcks("q", 0, (PENDING_LEASE_ID, 50, 2_700)),)))
+    with monkeypatch.context() as patched:
+        for name in ("entry", "values", "_set_columns"):
+            patched.delattr(chunk.Chunk, name)
+        p.step(Step.KIND_SET_ID, position=2_900, id=id_at(2_899))
+        assert p.step(Step.KIND_DELETE_CONSUMER, consumer=b"b").count == 1_000
+        p.apply(EndTransaction(p.stamp(), ref, True))
+        p.machine.freeze()
+    assert list(p.pending()) == [*range(50), *range(2_750, 2_800), *range(2_900, 3_000)]
+    assert p.queue.group.pending.by_consumer == {1: 100, 3: 100}
+    p.assert_each_record_is_in_one_place()
+
+
+def test_a_checkpoint_ignores_later_changes_and_frees_removed_rows() -> None:
+    p = Group()
+    p.read(b"a", 5)
+    before = whole_state(p.machine)
+    p.machine.mark_all_changed()
+    frozen = p.machine.freeze()
+    p.step(Step.KIND_ACK, entries=columns([1, 2]))
+    p.step(Step.KIND_CLAIM, consumer=b"b", entries=columns([3]))
+    assert {name: data for name, data in frozen.changed_segments() if data} == before
+    Checkpoint().take(p.machine)
+    assert list(p.queue.group.pending.chunks()[0].offsets) == [0, 3, 4]
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_removed_entries_do_not_hide_later_ones_with_lower_ids(is_restored: bool) -> None:
+    p, checkpoint = Group(), Checkpoint()
+    p.read(b"a", 9)
+    p.apply(Trim(p.stamp(), 9))
+    lower = EntryColumns(ms=[0], seq=[1], offsets=[9])
+    p.step(Step.KIND_CLAIM, consumer=b"b", entries=lower, force=True)
+    if is_restored:
+        checkpoint.take(p.machine)
+        p.machine = checkpoint.restore()
+    p.step(Step.KIND_DELETE_CONSUMER, consumer=b"a")
+    assert p.step(Step.KIND_ACK, entries=lower).count == 1
