@@ -75,7 +75,7 @@ class ConsumerStream:
         self._out: deque[wire.ConsumeResponse] = deque()
         self._out_bytes = self._out_messages = 0
         self._refused: RequestRefused | None = None
-        self._is_closing = self._has_ended = False
+        self._ignores_errors = self._has_ended = False
         self._woken = asyncio.Event()
         self._written = asyncio.Event()
         self._is_silent = True
@@ -158,14 +158,14 @@ class ConsumerStream:
     def refuse(self, refused: RequestRefused) -> None:
         """Ends the stream with the first such error, after the buffered responses."""
         self.answers.stop()
-        if not self._is_closing:
+        if not self._ignores_errors:
             self._refused = self._refused or refused
             self._woken.set()
 
     def close(self) -> None:
         """Ignores further errors, because the consumer is closing its session."""
         self.answers.stop()
-        self._is_closing = True
+        self._ignores_errors = True
 
     def end(self) -> None:
         """Ends the stream without an error, after the buffered responses."""
@@ -186,9 +186,8 @@ class ConsumerStream:
             self._is_silent = True
             await asyncio.sleep(self._interval_ms / 2000)
             is_leaderless = all(map(self._lacks_leader, self._partitions))
-            if (
-                was_leaderless and is_leaderless
-            ):  # Two checks in a row rule out an ordinary election.
+            # Two checks in a row rule out an ordinary election.
+            if was_leaderless and is_leaderless:
                 self._warn_leaderless()
             was_leaderless = is_leaderless
             self._withdraw_warnings()

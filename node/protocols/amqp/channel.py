@@ -10,6 +10,7 @@ import asyncio
 import struct
 from collections import deque
 from collections.abc import Callable
+from enum import IntEnum, auto
 from typing import Any
 
 from node.protocols.amqp import methods as m
@@ -53,13 +54,27 @@ _PUBLISHING = (m.ConfirmSelect, m.TxSelect, m.TxCommit, m.TxRollback)
 _Command = tuple[bytes, bytes, bytes | int]
 
 
+class _ChannelPhase(IntEnum):
+    """A channel only moves down this list, and may skip phases."""
+
+    OPEN = auto()
+    DRAINING = auto()  # Its connection is closing. It still executes its backlog.
+    FAILED = auto()  # It executes no further method, but still confirms earlier publishes.
+    RELEASED = auto()  # Its consumers and publisher are closed, and their output is discarded.
+    CLOSE_SENT = auto()  # It ignores all frames except channel.close and close-ok.
+
+
+# Globals are much faster to read than the members of an enum.
+_OPEN, _DRAINING, _FAILED, _RELEASED, _CLOSE_SENT = _ChannelPhase
+
+
 class AmqpChannel:
     """Implements `ChannelLink`."""
 
     def __init__(self, connection: ChannelHost, number: int) -> None:
         self.connection = connection
         self.number = number
-        self.is_open = True
+        self._phase = _OPEN
         # The channel takes `publish` calls, which bypass `take`.
         self.is_direct = True
         self.last_queue = ""
@@ -72,7 +87,10 @@ class AmqpChannel:
         self._current_bytes = 0  # Its command counts as part of the backlog.
         self._waiting: Waiting = None
         self._failure: m.ChannelClose | None = None
-        self._is_ending = self.has_failed = self._awaits_close_ok = False
+
+    @property
+    def has_failed(self) -> bool:
+        return self._phase >= _FAILED
 
     @property
     def publishing(self) -> Any:
@@ -99,7 +117,7 @@ class AmqpChannel:
         return info
 
     def send(self, frames: bytes) -> None:
-        if self.is_open:
+        if self._phase < _RELEASED:
             self.connection.output.send(frames)
 
     def send_method(self, method: AmqpMethod) -> None:
@@ -111,7 +129,7 @@ class AmqpChannel:
         return stripped(given) or given or self.last_queue
 
     def resume_deliveries(self) -> None:
-        if self._consuming is not None and self.is_open:
+        if self._consuming is not None and self._phase < _RELEASED:
             self._consuming.resume()
 
     async def catch_up(self) -> None:
@@ -125,7 +143,7 @@ class AmqpChannel:
 
     def take(self, kind: int, payload: bytes) -> None:
         """Takes a frame. Raises AmqpError if the frames are out of order."""
-        if self._awaits_close_ok:
+        if self._phase is _CLOSE_SENT:
             self._take_while_closing(kind, payload)
         elif self._partial is not None:
             self._add_content(self._partial, kind, payload)
@@ -156,10 +174,10 @@ class AmqpChannel:
         self.connection.intake.hold_partial(message.held_bytes - before)
         if not message.missing_bytes and self._partial is message:
             self._partial = None
-            self.is_direct = self.task is None and self.is_open
+            self.is_direct = self.task is None and self._phase < _RELEASED
             body = message.body_size if message.is_too_large else bytes(message.body)
             self._submit((message.method, message.properties, body))
-            # A body that has to wait is counted first, so that nobody is given its room.
+            # A body that has to wait is counted first, so that its memory stays reserved.
             self._release_partial(message)
 
     def _drop_partial(self) -> None:
@@ -182,7 +200,7 @@ class AmqpChannel:
         if self._backlog is not None:
             self._backlog.append(command)
             self.connection.intake.hold_command(_size_of(command))
-        elif self.is_open and (waiting := self._try(command)) is not None:
+        elif self._phase < _RELEASED and (waiting := self._try(command)) is not None:
             self._wait(waiting, command[0])
             self._hold_current(_size_of(command))
 
@@ -258,7 +276,7 @@ class AmqpChannel:
     async def _get(self, method: m.BasicGet) -> None:
         if self._publishing is not None and (waiting := self._publishing.stored()) is not None:
             await waiting
-        if not self.has_failed and (waiting := self.consuming.handle(method)) is not None:
+        if self._phase < _FAILED and (waiting := self.consuming.handle(method)) is not None:
             await waiting
 
     def _wait(self, waiting: Waiting, method: bytes) -> None:
@@ -281,17 +299,17 @@ class AmqpChannel:
             if backlog and executed >= _COMMANDS_PER_TURN:
                 executed = 0
                 await asyncio.sleep(0)
-            if self.has_failed or not backlog:
+            if self._phase >= _FAILED or not backlog:
                 break
             self._current, self._current_bytes = backlog[0][0], _size_of(backlog[0])
             executed += 1 + (len(backlog[0][0]) + len(backlog[0][1])) // _TABLE_BYTES_PER_COMMAND
             self._waiting = self._try(backlog.popleft())
-        if self.is_open and (self.has_failed or self._is_ending):
+        if self._phase in (_DRAINING, _FAILED):
             await self._release()
         if self._failure is not None:
             self._send_failure(self._failure, backlog)
         self._drop_backlog()
-        self.task, self.is_direct = None, self.is_open and self._partial is None
+        self.task, self.is_direct = None, self._phase < _RELEASED and self._partial is None
 
     def _drop_backlog(self) -> None:
         backlog, self._backlog = self._backlog, None
@@ -306,9 +324,9 @@ class AmqpChannel:
 
     def _fail(self, failure: BaseException, ids: tuple[int, int]) -> None:
         error = error_of(failure)
-        if self.has_failed or not self.is_open:
+        if self.has_failed:
             return
-        self.has_failed = True
+        self._phase = _FAILED
         self._wait(self._waiting, self._current)
         if error.closes_connection:
             self.connection.fail(error, ids)
@@ -319,7 +337,7 @@ class AmqpChannel:
         )
 
     def _send_failure(self, close: m.ChannelClose, backlog: deque[_Command]) -> None:
-        self._awaits_close_ok = True
+        self._phase = _CLOSE_SENT
         self._drop_partial()
         self._send_last(close)
         if any(command[0].startswith(_CLOSE) for command in backlog):
@@ -327,7 +345,6 @@ class AmqpChannel:
 
     async def _close_for_client(self) -> None:
         await self._release()
-        self.has_failed = True
         if self._failure is not None:
             # A publish has failed meanwhile, and the client must learn of it.
             self._send_failure(self._failure, deque([(_CLOSE, b"", b"")]))
@@ -339,23 +356,22 @@ class AmqpChannel:
 
     def end(self) -> None:
         """Executes the backlog and releases the channel, because its connection is closing."""
-        self._is_ending = True
+        self._phase = max(self._phase, _DRAINING)
         self._drop_partial()
-        if self.is_open and (self._publishing or self._consuming or self.task):
+        if self._phase < _RELEASED and (self._publishing or self._consuming or self.task):
             self._wait(self._waiting, self._current)
 
     def abandon(self) -> None:
         """Releases the channel without waiting for anything."""
-        self._is_ending = self.has_failed = True
         self._drop_partial()
         self._drop_backlog()
         if self.task is not None:
             self.task.cancel()
         if asyncio.iscoroutine(self._waiting):
             self._waiting.close()
-        if self.is_open and (self._publishing or self._consuming):
+        if self._phase < _RELEASED and (self._publishing or self._consuming):
             self.connection.parts.tasks.start(self._close_sides(), name="channel end")
-        self.is_open = False
+        self._phase = max(self._phase, _RELEASED)
 
     async def _release(self) -> None:
         if self._publishing is not None:
@@ -363,7 +379,7 @@ class AmqpChannel:
         await self._close_sides()
 
     async def _close_sides(self) -> None:
-        self.is_open = self.is_direct = False
+        self._phase, self.is_direct = _RELEASED, False
         if self._publishing is not None:
             await quietly(self._publishing.close)
         if self._consuming is not None:

@@ -83,7 +83,7 @@ class AmqpConnection(ClientConnection):
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
         self._heartbeat_s = self._delivered_by_closed = 0
-        self._is_blocked = self._is_held_back = False
+        self._is_blocked = False
         self._finishing: asyncio.Task[None] | None = None
         self._control: asyncio.Task[None] | None = None
         self.set_deadline(HANDSHAKE_S_MAX, partial(self.abort, "its handshake took too long"))
@@ -103,10 +103,9 @@ class AmqpConnection(ClientConnection):
         return self.login.new_context()
 
     def notify_blocked(self, reason: str | None) -> None:
-        self._is_held_back = reason is not None
         is_news = self._is_blocked != (reason is not None)
+        self._is_blocked = reason is not None
         if is_news and "connection.blocked" in self.capabilities and not self._closing.is_released:
-            self._is_blocked = reason is not None
             self._send(
                 m.ConnectionUnblocked() if reason is None else m.ConnectionBlocked(reason=reason)
             )
@@ -155,7 +154,7 @@ class AmqpConnection(ClientConnection):
         info.channel_count, info.heartbeat_ms = len(self._channels), 1000 * self._heartbeat_s
         if self._phase is not _ConnectionPhase.RUNNING:
             info.state = "closing" if self._phase is _ConnectionPhase.CLOSING else "starting"
-        elif self._is_held_back:
+        elif self._is_blocked:
             info.state = "blocked"
 
     def channels(self) -> Iterable[ChannelInfo]:

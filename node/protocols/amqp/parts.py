@@ -88,11 +88,11 @@ class ChannelLink(Protocol):
     """Describes a channel to its handlers. A channel number that is reopened gets a new object."""
 
     number: int
-    # Once this is false, whatever is sent is discarded.
-    is_open: bool
-    # Once this is true, no further method is executed.
-    has_failed: bool
     last_queue: str
+
+    @property
+    def has_failed(self) -> bool:
+        """Once this is true, no further method is executed."""
 
     @property
     def connection(self) -> ConnectionLink: ...

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
+from enum import IntEnum, auto
 
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps
@@ -16,6 +17,18 @@ TURN_BYTES_HIGH = 128 << 10
 LARGE_OUTPUT_BYTES = 1 << 20
 
 Buffer = bytes | bytearray | memoryview
+
+
+class _OutputPhase(IntEnum):
+    """Output only moves down this list, and may skip phases."""
+
+    DELIVERING = auto()
+    REPLYING = auto()  # Frames are still sent, but `has_room` stays false.
+    CLOSING = auto()  # The socket closes after the last frame has been encoded.
+    ENDED = auto()  # All output is discarded.
+
+
+_DELIVERING, _REPLYING, _CLOSING, _ENDED = _OutputPhase
 
 
 class Output:
@@ -35,8 +48,8 @@ class Output:
         # These follow frames that are still being encoded, which come first. Each has its size.
         self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
         self._later_bytes = 0
-        self._is_paused = self._has_ended = self._is_closing = False
-        self._delivers = True
+        self._is_paused = False
+        self._phase = _DELIVERING
 
     @property
     def is_paused(self) -> bool:
@@ -47,7 +60,7 @@ class Output:
         """Collects frames. All those of one turn of the event loop leave in one write."""
         if self._later:
             self._postpone(frames, len(frames))
-        elif not self._has_ended:
+        elif self._phase is not _ENDED:
             self._collect(frames)
 
     def _collect(self, frames: bytes) -> None:
@@ -63,7 +76,7 @@ class Output:
     def send_steps(self, steps: Steps[bytes], size: int, work: PacedWork) -> None:
         """Sends the result of an encoding of about `size` bytes, which yields only if it is costly.
         Deliveries and later frames wait for it."""
-        if self._has_ended:
+        if self._phase is _ENDED:
             return
         if self._later:
             self._postpone(steps, size)
@@ -98,7 +111,7 @@ class Output:
             self._later.popleft()
             self._later_bytes -= size
             self._collect(frames)
-        if self._is_closing:
+        if self._phase is _CLOSING:
             self.close()
 
     def charge(self, size: int) -> None:
@@ -111,7 +124,7 @@ class Output:
         """Writes at once, after the collected frames, and without copying the parts."""
         if self._frames:
             parts, self._frames, self._size = [*self._frames, *parts], [], 0
-        if self._has_ended or self._transport.is_closing():
+        if self._phase is _ENDED or self._transport.is_closing():
             return
         self.has_written = True
         self._transport.writelines(parts)
@@ -123,7 +136,7 @@ class Output:
     def flush(self) -> None:
         self._charged_bytes = 0
         frames, size, self._frames, self._size = self._frames, self._size, [], 0
-        if self._has_ended or self._transport.is_closing():
+        if self._phase is _ENDED or self._transport.is_closing():
             return
         if frames:
             self.has_written = True
@@ -131,7 +144,7 @@ class Output:
             self._transport.write(b"".join(frames))
         if self._is_paused or self._held_bytes:
             self._hold_unsent()
-        if self._delivers and not (self.has_room or self._is_paused or self._later):
+        if self._phase is _DELIVERING and not (self.has_room or self._is_paused or self._later):
             self.has_room = True
             self._connection.resume_output()
 
@@ -144,20 +157,18 @@ class Output:
         asyncio.get_running_loop().call_soon(self.flush)
 
     def stop_deliveries(self) -> None:
-        self._delivers = self.has_room = False
+        self._phase, self.has_room = max(self._phase, _REPLYING), False
 
     def close(self) -> None:
         """Closes the socket once the client has been sent everything."""
-        self.stop_deliveries()
+        self._phase, self.has_room = max(self._phase, _CLOSING), False
         self.flush()
-        self._is_closing = bool(self._later)
-        if not self._is_closing:
+        if not self._later:
             self._transport.close()
 
     def end(self) -> None:
         """Discards what has not been written, and all later output."""
-        self.stop_deliveries()
-        self._has_ended = True
+        self._phase, self.has_room = _ENDED, False
         self._frames, self._size, self._later_bytes = [], 0, 0
         self._later.clear()
         self._hold(0)

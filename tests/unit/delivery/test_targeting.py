@@ -72,7 +72,7 @@ class TargetedQueue(ScheduledQueue):
         )
         self.scheduler.targeting.add(consumer)
         self.table.add(consumer)
-        consumer.attached(self.queue.session_numbers[name], 0, 0)
+        consumer.opened(self.queue.session_numbers[name], 0, 0)
         self.scheduler.targeting.bind(consumer)
 
     async def step(self, credit, *, ack=(), retry=(), is_rejected=False) -> list[tuple[str, int]]:

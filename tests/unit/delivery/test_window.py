@@ -33,7 +33,7 @@ class Leader:
             changed=lambda _consumer: None,
             wake=lambda: None,
         )
-        self.consumer.attached(1, 0, 0)
+        self.consumer.opened(1, 0, 0)
 
     def work(self) -> None:
         """Give what it may: one record always fits."""

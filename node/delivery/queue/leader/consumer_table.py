@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from node.delivery.queue.leader.census import ConsumerCensus
-from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.attached import STANDBY, AttachedConsumer
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.reserve import count_acknowledged
 from node.log.read.request import ReceiveLimits
@@ -81,7 +81,6 @@ class ConsumerTable:
         self.opening[consumer] = None
         key = consumer.limits, consumer.is_pooled
         self._groups.setdefault(key, _BacklogGroup()).members[consumer] = None
-        consumer.is_standby = self.active_session_id not in ("", consumer.session.session_id)
         consumer.credit_changed = self._credit_changed
         if not consumer.session.session_timeout_ms:
             self._add_pull(consumer.session.session_id)
@@ -138,7 +137,7 @@ class ConsumerTable:
         if session_id != self.active_session_id:
             self.active_session_id = session_id
             for other, consumer in self._by_id.items():
-                consumer.is_standby = session_id not in ("", other)
+                consumer.set_standby(session_id not in ("", other))
                 self._credit_changed(consumer)
 
     def is_owner(self, number: int) -> bool:
@@ -244,7 +243,7 @@ class ConsumerTable:
                 has_backlog = group.has_backlog or (has_suspects and consumer.awaits_suspect)
                 has_backlog = consumer.has_offer or (has_backlog and not consumer.selector)
                 has_backlog |= consumer.has_inherited_leases
-                consumer.set_backlog(has_backlog and not consumer.is_standby)
+                consumer.set_backlog(has_backlog and consumer.phase is not STANDBY)
 
     def _credit_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None

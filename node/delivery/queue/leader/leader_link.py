@@ -142,13 +142,14 @@ class LeaderLink:
             opened,
             partition=request.partition,
             last_lease_id=request.last_lease_id,
-            comes_back=request.comes_back,
+            is_reattaching=request.comes_back,
+            is_shared=request.HasField("presence"),
             changed=self._mark_changed,
             wake=leader.wake,
         )
         self._attached[request.partition] = AttachedPartition(local, leader, consumer)
-        leader.attach(consumer, is_shared=request.HasField("presence"))
-        if request.HasField("presence"):
+        leader.attach(consumer)
+        if consumer.is_shared:
             self._report_presence(request.partition, request.presence)
 
     def _report_presence(self, partition: int, request: pb.Presence) -> None:

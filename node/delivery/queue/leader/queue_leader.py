@@ -117,10 +117,10 @@ class QueueLeader:
 
     # --- requests --------------------------------------------------------------------------------
 
-    def attach(self, consumer: AttachedConsumer, *, is_shared: bool = False) -> None:
+    def attach(self, consumer: AttachedConsumer) -> None:
         """Syncs first, or new leases would be sent twice. See `QueueSessions.attach`."""
         self.sync_from_state()
-        self.sessions.attach(consumer, is_shared=is_shared)
+        self.sessions.attach(consumer)
 
     def settle(
         self,

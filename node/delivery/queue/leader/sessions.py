@@ -1,9 +1,4 @@
-"""Admits consumers to a queue and binds them to their sessions in the state machine.
-
-attached ──► opening ──► open ──► closing ──► ended
-    └─────────────────────▲
-     its session exists
-"""
+"""Admits consumers to a queue and binds them to their sessions in the state machine."""
 
 from __future__ import annotations
 
@@ -23,7 +18,7 @@ from node.delivery.queue.leader.lifetime import QueueLifetime, abandoned, is_onl
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.session_closings import SessionClosings
 from node.delivery.queue.leader.settle_calls import SettlementBatch
-from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.queues.presence import SessionPresence
 from node.partition.queues.rows import Lease
@@ -63,17 +58,17 @@ class QueueSessions:
         self._reserves = reserves
         self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
 
-    def attach(self, consumer: AttachedConsumer, *, is_shared: bool) -> None:
+    def attach(self, consumer: AttachedConsumer) -> None:
         """Attaches the consumer in place of its session's previous one, or detaches it with a
         refusal. A session that `is_shared` must call `report_presence` next."""
-        if (refusal := self._refusal(consumer, is_shared=is_shared)) is not None:
+        if (refusal := self._refusal(consumer)) is not None:
             consumer.detach(refusal)
             return
         former = self._consumers.get(consumer.session.session_id)
         if former is not None:
             # A node that was cut off may not know yet that its consumer has moved to another node.
             opened_at_ms = consumer.session.opened_at_ms
-            is_older = consumer.comes_back and opened_at_ms < former.session.opened_at_ms
+            is_older = consumer.is_reattaching and opened_at_ms < former.session.opened_at_ms
             replaced = consumer if is_older else former
             replaced.detach(
                 RequestRefused("SESSION_REPLACED", "the session was opened again elsewhere")
@@ -81,20 +76,19 @@ class QueueSessions:
             if is_older:
                 return
             self._remove(former)
-        consumer.is_shared = is_shared
         self._scheduler.targeting.add(consumer)
         self._consumers.add(consumer)
         self._bind(consumer)
         self._wake()
 
-    def _refusal(self, consumer: AttachedConsumer, *, is_shared: bool) -> RequestRefused | None:
+    def _refusal(self, consumer: AttachedConsumer) -> RequestRefused | None:
         if self._lifetime.is_abandoned():
             return abandoned()
         self._lifetime.renew()
         targeting = self._scheduler.targeting
         if consumer.selector and (refusal := targeting.refusal(consumer.selector, consumer.limits)):
             return refusal
-        if is_shared:
+        if consumer.is_shared:
             if not self._settings().count_every_delivery:
                 self._isolation.waive()  # A window of one record would stall all its consumers.
         elif consumer.session.session_timeout_ms:
@@ -188,7 +182,7 @@ class QueueSessions:
         ]
         if opening := self._consumers.opening:
             for consumer in opening:
-                consumer.is_opening = True
+                consumer.begin_opening()
             turn.opened = tuple(
                 SessionOpening(one.session_id, one.session_timeout_ms, one.consumer_name)
                 for one in (consumer.session for consumer in opening)
@@ -242,7 +236,9 @@ class QueueSessions:
         elif session.session_id in queue.session_numbers:
             self._bind(consumer)
             self._wake()
-        elif consumer.is_opening and not queue.has_room_for_session(session.session_timeout_ms):
+        elif consumer.phase is OPENING and not queue.has_room_for_session(
+            session.session_timeout_ms
+        ):
             text = "the partition has no room for another session"
             self._reject(consumer, RequestRefused("QUOTA", text))
 
@@ -256,7 +252,9 @@ class QueueSessions:
         self.closings.timeouts.record_heartbeat(number)
         held = self._reserves.bind(consumer, number, partial(self._lease_bytes, consumer))
         self._consumers.opening.pop(consumer, None)
-        consumer.attached(number, held, self._held_bytes(consumer, number, held))
+        is_standby = self._consumers.active_session_id not in ("", consumer.session.session_id)
+        held_bytes = self._held_bytes(consumer, number, held)
+        consumer.opened(number, held, held_bytes, is_standby=is_standby)
         self._scheduler.targeting.bind(consumer)
         self._isolation.attach(consumer)
         self._scheduler.reoffer_oversized()

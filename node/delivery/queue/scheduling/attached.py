@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from enum import Enum, auto
 
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.receipts import RECEIPT_BYTES_MAX
@@ -20,6 +21,25 @@ _STARVED = pb.BACKLOG_STATE_STARVED
 _UNSENT_MAX = 64
 
 
+class ConsumerPhase(Enum):
+    """Names the steps of a consumer's life on one leader. DETACHED can follow any other.
+
+    NEW ──► OPENING ──► SERVED ◄──► STANDBY
+
+    A consumer whose session exists skips OPENING, and an open session may begin on STANDBY.
+    """
+
+    NEW = auto()  # The partition has no session for it.
+    OPENING = auto()  # A turn has tried to open its session.
+    SERVED = auto()  # Its session is open, and has a `number`.
+    STANDBY = auto()  # The same, but another session is exclusive or the single active one.
+    DETACHED = auto()  # `detached` holds the reason. The session may outlive it.
+
+
+# Globals are much faster to read than the members of an enum.
+NEW, OPENING, SERVED, STANDBY, DETACHED = ConsumerPhase
+
+
 def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
     pulls = not session.session_timeout_ms  # its records come with receipts
     receipt_bytes = RECEIPT_BYTES_MAX if pulls else 0
@@ -34,9 +54,7 @@ class AttachedConsumer:
     acknowledgement replaces held records one for one, and therefore needs no report. The records
     of a `reserve` count as held only from the moment at which they are sent.
 
-    `number` identifies the session in this partition and is 0 until it is open. `last_lease_id` is
-    the last lease that a returning session received; `comes_back` means that it returns on the same
-    stream. `changed` is called when there is something to send, and `wake` to request a turn.
+    `changed` is called when there is something to send, and `wake` to request a turn.
     """
 
     def __init__(
@@ -47,53 +65,64 @@ class AttachedConsumer:
         last_lease_id: int,
         changed: Callable[[AttachedConsumer], None],
         wake: Callable[[], None],
-        comes_back: bool = False,
+        is_reattaching: bool = False,
+        is_shared: bool = False,
     ) -> None:
+        # These describe the consumer, and never change.
         self.session = session
         self.partition = partition
-        self.last_lease_id = last_lease_id
-        self.comes_back = comes_back
+        self.last_lease_id = last_lease_id  # the last lease that a resumed session has received
+        self.is_reattaching = is_reattaching  # The same stream was attached here before.
+        self.is_shared = is_shared  # It stands for several consumers of a protocol adapter.
+        self.is_pooled = session.is_pooled  # Its node sends credit according to supply reports.
         self.limits = limits_of(session)
         self.priority = session.priority
         self.selector = session.selector
-        self.has_offer = False  # records wait that only it, or others with its selector, may get
+
+        # Only this class changes the lifecycle.
+        self.phase = NEW
+        self.number = 0  # of its session in this partition; 0 until that is open
+        self.detached: RequestRefused | None = None
+
+        # The serving node receives a copy of `_state` whenever `_is_state_due`.
+        backlog = _IDLE if self.is_pooled else _MORE_COMES
+        self._state = pb.ConsumerState(
+            partition=partition, is_pooled=self.is_pooled, backlog=backlog
+        )
+        self._is_state_due = False
+        self.unsent: deque[int] = deque()  # the ids of committed leases
+        self.skipped: deque[int] = deque()  # the offsets of records too large for it
+
+        # These hold the credit of log entries that are proposed but not applied.
+        self._proposed: deque[tuple[int, int]] = deque()  # the index and records of each grant
+        self.proposed_records = 0  # the sum of those records
+        self._renewal_index = self._renewed_records = self._renewed_bytes = 0  # see `renew`
+
+        # ConsumerSelector and Targeting choose the next consumer by these.
+        self.weight = 1  # the consumers that share its session
+        self.turn_shares = 0  # granted since it last yielded to another consumer
         self.served_at = 0  # the queue's count of granted records after its latest grant
-        self.is_pooled = session.is_pooled
-        self.number = 0
-        self.is_opening = False
-        self.is_standby = False  # another session has exclusive use or is the single active one
-        self.is_shared = False
+        self.has_spare_credit = False  # in any partition
+        self.has_offer = False  # Records wait that only it, or others with its selector, may get.
+
+        # LeaseReserves leases ahead for a consumer that acknowledges promptly.
         self.sent_at = 0.0  # the loop time of its latest delivery
         self.prompt_acks = 0  # in a row
         self.reserve: Reserve | None = None
-        self.weight = 1  # the consumers that share its session
-        self.turn_shares = 0  # granted since it last yielded to another consumer
-        self.has_spare_credit = False  # in any partition
-        self.unsent: deque[int] = deque()  # lease ids
-        self.skipped: deque[int] = deque()  # offsets of records too large for it
-        self.detached: RequestRefused | None = None
-        self.credit_changed: Callable[[AttachedConsumer], None] = lambda _consumer: None
-        self.proposed_records = 0
-        self._proposed: deque[tuple[int, int]] = deque()  # entry, records
-        self._state = pb.ConsumerState(
-            partition=partition,
-            is_pooled=self.is_pooled,
-            backlog=_IDLE if self.is_pooled else _MORE_COMES,
-        )
-        self._is_state_due = False
+
+        # SuspectIsolation delivers a suspect, a record that may have crashed a consumer, alone.
+        self.volunteers = False  # It is idle in all partitions and asks for a suspect.
         self.awaits_suspect = False
-        self.volunteers = False  # it is idle in all partitions and asks for a suspect
         self._isolation_count = self._confirmed_isolation = 0
-        # Renewed credit is valid from the entry that carries the acknowledgement until it applies.
-        self._renewal_index = self._renewed_records = self._renewed_bytes = 0
+
+        self.credit_changed: Callable[[AttachedConsumer], None] = lambda _consumer: None
         self._changed = changed
         self._wake = wake
 
     @property
     def is_active(self) -> bool:
         is_draining = self._state.isolation > self._confirmed_isolation
-        is_left_out = self.is_standby or is_draining or self._state.has_groups
-        return bool(self.number) and not is_left_out and self.detached is None
+        return self.phase is SERVED and not (is_draining or self._state.has_groups)
 
     @property
     def is_congested(self) -> bool:
@@ -266,14 +295,35 @@ class AttachedConsumer:
         self.awaits_suspect = is_ready and self.is_active
         self.credit_changed(self)
 
-    # --- outgoing messages -----------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------
 
-    def attached(self, number: int, held_records: int, held_bytes: int) -> None:
+    def begin_opening(self) -> None:
+        if self.phase is NEW:
+            self.phase = OPENING
+
+    def opened(
+        self, number: int, held_records: int, held_bytes: int, *, is_standby: bool = False
+    ) -> None:
         """Records that the session is open, and what it already holds."""
         self.number = number
+        if self.phase is not DETACHED:
+            self.phase = STANDBY if is_standby else SERVED
         self._state.held_records, self._state.held_bytes = held_records, held_bytes
         self._report()
         self.credit_changed(self)
+
+    def set_standby(self, is_standby: bool) -> None:
+        if self.phase in (SERVED, STANDBY):
+            self.phase = STANDBY if is_standby else SERVED
+
+    def detach(self, why: RequestRefused) -> None:
+        """Ends delivery from this partition."""
+        self.phase, self.detached = DETACHED, why
+        self.unsent.clear()
+        self.credit_changed(self)
+        self._changed(self)
+
+    # --- outgoing messages -----------------------------------------------------------------------
 
     def note_groups(self) -> None:
         """Stops serving a session that avoids message groups, so that its node replaces it."""
@@ -292,13 +342,6 @@ class AttachedConsumer:
     def skip(self, offset: int) -> None:
         """Queues the notice that a record is too large for this consumer."""
         self.skipped.append(offset)
-        self._changed(self)
-
-    def detach(self, why: RequestRefused) -> None:
-        """Ends delivery from this partition."""
-        self.detached = why
-        self.unsent.clear()
-        self.credit_changed(self)
         self._changed(self)
 
     def set_backlog(self, has_more: bool) -> None:

@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
@@ -49,6 +50,17 @@ _CLOSE_S_MAX = 2.0
 _HEARTBEAT_S = 1.0
 _RELAY_TICKS = 2  # of _HEARTBEAT_S; an older heartbeat is not relayed
 _START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
+
+
+class _SessionPhase(Enum):
+    """A session only moves down this list. It skips CLOSING if its stream breaks."""
+
+    RUNNING = auto()
+    CLOSING = auto()  # It waits for its settlements, but attaches nothing and sends no credit.
+    ENDED = auto()  # Its tasks and links are cancelled.
+
+
+_RUNNING, _CLOSING, _ENDED = _SessionPhase
 
 
 @dataclass(slots=True, eq=False)
@@ -111,8 +123,7 @@ class ConsumeSession:
         self._last_settle = 0
         self._answered = asyncio.Event()  # set by results and by first responses
         self._has_heartbeat = asyncio.Event()
-        self._is_closing = False
-        self._has_ended = False
+        self._phase = _RUNNING
         self._tasks = TaskGroup("consume")
         self._presence = presence
         self.has_groups = False  # see ConsumerState.has_groups
@@ -136,7 +147,7 @@ class ConsumeSession:
             try:
                 await self._stream.write_all()
             finally:
-                self._has_ended = True
+                self._phase = _ENDED
                 self._credit.stop()
                 tasks.cancel()
 
@@ -159,7 +170,7 @@ class ConsumeSession:
 
     def settle(self, settle: pb.Settle, *, is_repeat: bool = False) -> None:
         """Sends settlements that name their ranges. The owner bounds how many are unanswered."""
-        if not self._has_ended:
+        if self._phase is not _ENDED:
             self._settle(settle, delay_s=_ERROR_RETRY_S if is_repeat else 0)
 
     def is_quiet(self, partition: int, *, held: int) -> bool:
@@ -170,12 +181,12 @@ class ConsumeSession:
         return credit.state.held_records <= held
 
     def report_presence(self, consumers: int, *, is_exclusive: bool) -> None:
-        """Tells the leaders, present and future, how many consumers share the session."""
+        """Reports to the current and future leaders how many consumers share the session."""
         assert self._presence is not None, "the session is not shared"
         number = self._presence.number + 1
         self._presence = own.Presence(number=number, consumers=consumers, is_exclusive=is_exclusive)
         for served in self._partitions.values():
-            if served.leadership is not None and not self._has_ended:
+            if served.leadership is not None and self._phase is not _ENDED:
                 self._link_of(served.partition).send(presence=self._presence_at(served))
 
     def is_presence_accepted(self) -> bool | None:
@@ -316,7 +327,7 @@ class ConsumeSession:
     async def _close(self) -> None:
         """Releases the records at once. A partition without a leader does so at the timeout."""
         self._stream.close()
-        self._is_closing = True
+        self._phase = _CLOSING
         self._credit.stop()
         # Earlier settlements must take effect first. A session that is still being opened would
         # survive the close, and withhold records from other consumers.
@@ -380,13 +391,13 @@ class ConsumeSession:
             async with asyncio.timeout(_START_S_MAX):
                 while any(map(_is_attaching, self._partitions.values())):
                     await self._next_answer()
-        if not self._is_closing:
+        if self._phase is _RUNNING:
             self._credit.start()
 
     async def _follow_growth(self) -> None:
         async for topic, added in self._router.growths(self._topic):
             self._topic = topic
-            if not self._follows_growth or self._is_closing:
+            if not self._follows_growth or self._phase is not _RUNNING:
                 continue
             self._credit.add_partitions(added)
             self._credit.pause(added, self._is_all_paused)
@@ -417,7 +428,7 @@ class ConsumeSession:
             if loop.time() - lost_at >= _LOST_S_MAX:
                 self._window.forget(served.partition)
                 self._credit.rebalance()
-        if self._is_closing:
+        if self._phase is not _RUNNING:
             return  # Attaching would open the session again.
         served.leadership, served.is_answered = leadership, False
         comes_back, served.was_attached = served.was_attached, True
@@ -443,7 +454,7 @@ class ConsumeSession:
         return link
 
     def _link_ended(self, link: NodeLink) -> None:
-        if self._has_ended:
+        if self._phase is _ENDED:
             return
         for served in self._partitions.values():
             if served.leadership is not None and served.leadership[0] == link.node_id:
