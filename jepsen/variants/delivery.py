@@ -100,8 +100,9 @@ DELIVERY = (
         (
             Change(
                 "node/protocols/amqp/publishing.py",
-                "partial(self._answer, first, returnable))\n",
-                "lambda _: None)\n        self._answer(first, {}, [None] * len(messages))\n",
+                "partial(self._answer, number, first, returnable))\n",
+                "lambda _: None)\n"
+                "        self._answer(number, first, {}, [None] * len(messages))\n",
             ),
         ),
     ),

@@ -30,7 +30,7 @@ class Progress:
                     waiter.set_result(None)
 
     def so_far(self) -> asyncio.Future[None] | None:
-        """Returns what completes when all work that is open now has ended, if there is any."""
+        """Returns a future for the end of all work that is open now, or None if there is none."""
         if not self._open:
             return None
         if self._waiters is None:
@@ -38,3 +38,7 @@ class Progress:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.append((self._last, waiter))
         return waiter
+
+    async def wait(self) -> None:
+        if (earlier := self.so_far()) is not None:
+            await earlier

@@ -29,6 +29,8 @@ from node.api.destinations.directory import (
     subscriber_of,
     with_further_word,
 )
+from node.api.destinations.temporary_topic import TemporaryTopic
+from node.api.queues.consuming import ConsumingApi
 from node.api.queues.following import FollowingApi
 from node.api.queues.named_queues import NamedQueueApi
 from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX
@@ -79,7 +81,7 @@ _DEAD_LETTER_SELECTOR = (
 
 
 class SendTarget(NamedTuple):
-    """Says how the messages of one destination are stored, until the catalog changes."""
+    """Describes how the messages of one destination are stored, until the catalog changes."""
 
     route: Route
     resource: str  # as ACL entries name it; empty for a reply address of AMQP
@@ -142,12 +144,12 @@ class DestinationApi:
         return self._catalog.version
 
     def watch(self, listener: Callable[[], None]) -> Callable[[], None]:
-        """Calls the listener soon after the catalog has changed. Returns the way to stop that."""
+        """Calls the listener soon after each catalog change. Returns an unsubscribe function."""
         self._watchers[listener] = None
         return partial(self._watchers.pop, listener, None)
 
     async def catch_up(self, context: RequestContext, *, is_thorough: bool = False) -> None:
-        """Waits for the destinations that clients of ActiveMQ have been told exist. With
+        """Waits for the destinations whose creation an ActiveMQ client has seen. With
         `is_thorough` it asks the controller, so that those of all protocols are known."""
         with AS_REFUSALS:
             await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
@@ -276,12 +278,7 @@ class DestinationApi:
         if (queue := await self.find_queue(name, context)) is not None:
             return queue
         key = _key(name, context)
-        spec = QueueSpec(
-            subscription_config=_subscription_config(name, has_groups=True),
-            topic_config=_STORAGE,
-            spare_topic=_key(name + QUEUE_SUFFIX, context),
-        )
-        declare = partial(self._declare, name, spec, context)
+        declare = partial(self._declare, name, _queue_spec(name, context), context)
         return await self._change(
             "DeclareQueue", key, [Permission(Action.ADMIN, key)], context, declare
         )
@@ -290,11 +287,7 @@ class DestinationApi:
         """Needs no right, as the broker uses this queue on its own account."""
         queue = self.directory.queue(context.namespace, DEAD_LETTER_QUEUE)
         if queue is None or queue.is_opening:
-            spec = QueueSpec(
-                subscription_config=_subscription_config(DEAD_LETTER_QUEUE, has_groups=True),
-                topic_config=_STORAGE,
-                spare_topic=_key(DEAD_LETTER_QUEUE + QUEUE_SUFFIX, context),
-            )
+            spec = _queue_spec(DEAD_LETTER_QUEUE, context)
             with AS_REFUSALS:
                 await self._declare(DEAD_LETTER_QUEUE, spec, context)
 
@@ -305,7 +298,7 @@ class DestinationApi:
             try:
                 await self._add_member(queue, subscriber, name, context)
             except RequestRefused as refused:
-                if refused.reason != "QUOTA":  # The subscriber is told when it connects.
+                if refused.reason != "QUOTA":  # The subscriber gets this error when it connects.
                     raise
         return topic
 
@@ -330,6 +323,16 @@ class DestinationApi:
             )
         await self.add_members(subscriber.name, context)
         return queue
+
+    async def find_subscriber(self, name: str, context: RequestContext) -> Subscriber | None:
+        queue = await self.find_queue(name, context)
+        return None if queue is None else subscriber_of(queue)
+
+    async def delete_if_different(self, wanted: Subscriber, context: RequestContext) -> None:
+        """Deletes a subscriber of this name that has another topic or selector, as JMS requires."""
+        stored = await self.find_subscriber(wanted.name, context)
+        if stored and not stored.serves(wanted):
+            await self.delete_subscriber(stored, context)
 
     async def add_members(self, name: str, context: RequestContext) -> None:
         """Gives an existing subscriber a queue on each matching topic that has none yet."""
@@ -378,7 +381,7 @@ class DestinationApi:
         needed = [replace(one, alias=key) for one in self._subscriber_rights(subscriber, context)]
         await self._change("DeleteQueue", key, needed, context, run)
 
-    # --- what belongs to a connection ------------------------------------------------------------
+    # --- resources of a connection ---------------------------------------------------------------
 
     async def hold(
         self, name: str, owner: QueueOwner, context: RequestContext, *, takes_messages: bool
@@ -404,13 +407,14 @@ class DestinationApi:
                     return queue
             raise QueueLocked(name)
 
-    def open_mailbox(self, owner: QueueOwner) -> ExclusiveQueue:
-        """Returns a queue without a name, which ends with its consumer."""
-        return self._queues.open_mailbox(owner)
-
-    def put(self, mailbox: ExclusiveQueue, record: bytes) -> None:
-        """Adds a serialized record to a mailbox of this node, unless that is full."""
-        self._queues.transient.submit(mailbox.target, record, lambda _refused: None)
+    async def open_temporary_topic(
+        self, queue: ExclusiveQueue, context: RequestContext
+    ) -> TemporaryTopic:
+        """Turns a queue from `hold` into a topic, which lasts until the queue is closed."""
+        topic = TemporaryTopic(self._queues, self._routing.work)
+        topic.wake = (await ConsumingApi(self._admission).consume(queue, topic, context)).wake
+        topic.wake()
+        return topic
 
     # --- internals -------------------------------------------------------------------------------
 
@@ -565,6 +569,11 @@ def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfi
     if name == DEAD_LETTER_QUEUE:
         config.selector = _DEAD_LETTER_SELECTOR
     return config
+
+
+def _queue_spec(name: str, context: RequestContext) -> QueueSpec:
+    config, spare = _subscription_config(name, has_groups=True), _key(name + QUEUE_SUFFIX, context)
+    return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)
 
 
 def _subscriber_spec(subscriber: Subscriber, topic: str, start: StartPosition) -> QueueSpec:

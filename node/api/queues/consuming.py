@@ -19,6 +19,8 @@ from node.delivery.push.source import (
     Disposition,
     MessageSource,
     PushReceiver,
+    ReadOnlySource,
+    SettlingSource,
     SourcedMessage,
 )
 from node.delivery.selectors import check_selector
@@ -31,6 +33,8 @@ __all__ = [
     "Disposition",
     "MessageSource",
     "PushReceiver",
+    "ReadOnlySource",
+    "SettlingSource",
     "SourcedMessage",
 ]
 

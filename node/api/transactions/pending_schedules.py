@@ -15,12 +15,15 @@ from node.messaging.schedules.pending import PENDING_MS_MAX
 from node.messaging.schedules.service import ScheduleService
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
-# Makes an idempotent call with a new context, and may repeat it.
-Calling = Callable[[Callable[[RequestContext], Awaitable[object]]], Awaitable[object]]
+# Runs an idempotent call, and retries it with a new context while the cluster is unavailable.
+Retrier = Callable[[Callable[[RequestContext], Awaitable[object]]], Awaitable[object]]
 
 
 class PendingSchedules:
-    """Serves one transaction. `create` stores a pending schedule and appends it to `created`."""
+    """Stores the schedules of one transaction as pending, and then activates or deletes them.
+
+    `create` stores one pending schedule and appends it to `created`.
+    """
 
     def __init__(
         self,
@@ -34,11 +37,11 @@ class PendingSchedules:
 
     @asynccontextmanager
     async def committing(
-        self, requests: Sequence[CreateScheduleRequest], calling: Calling
+        self, requests: Sequence[CreateScheduleRequest], retry: Retrier
     ) -> AsyncIterator[None]:
-        """Surrounds the commit. Raises RequestRefused before it if a schedule cannot be stored."""
+        """Wraps the commit. Raises RequestRefused on entry if a schedule cannot be stored."""
         try:
-            await self._store_all(requests, calling)
+            await self._store_all(requests, retry)
             yield
         except RequestRefused as refused:
             if refused.error.outcome_known:
@@ -46,14 +49,14 @@ class PendingSchedules:
             raise
         await self._conclude(is_committed=True)
 
-    async def _store_all(self, requests: Sequence[CreateScheduleRequest], calling: Calling) -> None:
+    async def _store_all(self, requests: Sequence[CreateScheduleRequest], retry: Retrier) -> None:
         deadline = Deadline(PENDING_MS_MAX / 1000)
         failures: list[RequestRefused] = []
 
         async def store(request: CreateScheduleRequest) -> None:
             try:
                 if not failures and deadline.left_s():
-                    await calling(partial(self._create, request))
+                    await retry(partial(self._create, request))
             except RequestRefused as refused:
                 failures.append(refused)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
@@ -68,22 +68,8 @@ class PushReceiver(Protocol):
         """Learns that the source has detached it, usually because the queue was deleted."""
 
 
-class MessageSource(Protocol):
-    """Represents a queue on this node. Its receivers take turns."""
-
-    async def attach(
-        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
-    ) -> None:
-        """Adds a consumer, or raises RequestRefused. Deliveries begin with the first `wake`."""
-
-    def detach(self, receiver: PushReceiver) -> None:
-        """Removes a consumer, if it is attached. Its messages can still be settled."""
-
-    def wake(self, receiver: PushReceiver) -> None:
-        """Notes that the receiver's room may have changed other than by a delivery."""
-
-    async def take(self) -> tuple[SourcedMessage | None, int]:
-        """Returns the next message, which has to be settled, and how many others are ready."""
+class SettlingSource(Protocol):
+    """Describes the part of a source that an attached consumer uses."""
 
     async def count_ready(self) -> int:
         """Returns how many messages wait for a consumer. Raises RequestRefused."""
@@ -120,3 +106,49 @@ class MessageSource(Protocol):
 
     async def flush(self) -> None:
         """Returns when earlier calls of `settle` and `detach` are in effect on all nodes."""
+
+
+class MessageSource(SettlingSource, Protocol):
+    """Represents a queue on this node. Its receivers take turns."""
+
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        """Adds a consumer, or raises RequestRefused. Deliveries begin with the first `wake`."""
+
+    def detach(self, receiver: PushReceiver) -> None:
+        """Removes a consumer, if it is attached. Its messages can still be settled."""
+
+    def wake(self, receiver: PushReceiver) -> None:
+        """Notes that the receiver's room may have changed other than by a delivery."""
+
+    async def take(self) -> tuple[SourcedMessage | None, int]:
+        """Returns the next message, which has to be settled, and how many others are ready."""
+
+
+class ReadOnlySource:
+    """Is the base of sources that read without leasing. A receipt is a partition and an offset."""
+
+    def settle(
+        self,
+        receipts: Sequence[Any],
+        disposition: Disposition,
+        *,
+        reason: str = "",
+        on_lost: Callable[[], None] | None = None,
+    ) -> None:
+        """Has nothing to do."""
+
+    def place_of(self, receipt: tuple[int, int]) -> tuple[int, int]:
+        return receipt
+
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    async def quiesce(self) -> None:
+        """Has nothing that others could receive."""
+
+    async def flush(self) -> None:
+        """Has nothing to wait for."""

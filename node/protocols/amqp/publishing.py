@@ -9,6 +9,7 @@ from functools import partial
 
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
 from node.api.transactions.buffer import TransactionBudget
+from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.blocking import wait_as_blocked
@@ -74,8 +75,7 @@ class ChannelPublishing:
         self._collected_bytes = 0
         # Without confirms, a collected mandatory message is returned if every queue refuses it.
         self._returnable: dict[int, Callable[[], bytes]] = {}
-        self._unanswered = 0
-        self._all_answered: asyncio.Event | None = None
+        self._submissions = Progress()
 
     def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
         last = self._last
@@ -110,7 +110,7 @@ class ChannelPublishing:
 
     def stored(self) -> Waiting:
         self._submit()
-        return self._wait_for_answers() if self._unanswered else None
+        return self._submissions.so_far()
 
     def close(self) -> None:
         self._submit()
@@ -190,21 +190,20 @@ class ChannelPublishing:
         assert self._publisher is not None
         messages, self._collected, self._collected_bytes = self._collected, [], 0
         first = None if self._confirms is None else self._confirms.take(len(messages))
-        self._unanswered += 1
+        number = self._submissions.begin()
         self._client.published += len(messages)
         returnable, self._returnable = self._returnable, {}
-        self._publisher.submit(messages, partial(self._answer, first, returnable))
+        self._publisher.submit(messages, partial(self._answer, number, first, returnable))
 
     def _answer(
         self,
+        number: int,
         first: int | None,
         returnable: dict[int, Callable[[], bytes]],
         refusals: list[RequestRefused | None],
     ) -> None:
         """Takes the outcomes of one submission. `first` is None without confirms."""
-        self._unanswered -= 1
-        if not self._unanswered and self._all_answered is not None:
-            self._all_answered.set()
+        self._submissions.end(number)
         if first is not None and self._confirms is not None:
             self._channel.send(self._confirms.frames(first, list(map(_confirmation, refusals))))
         if not any(refusals):
@@ -217,12 +216,6 @@ class ChannelPublishing:
             if refused.reason in _CLIENT_ERRORS or (first is None and not _is_overflow(refused)):
                 self._channel.fail(refused, m.BasicPublish)
                 break
-
-    async def _wait_for_answers(self) -> None:
-        while self._unanswered:
-            if self._all_answered is None or self._all_answered.is_set():
-                self._all_answered = asyncio.Event()
-            await self._all_answered.wait()
 
     def _select_confirms(self, method: m.ConfirmSelect) -> None:
         if self._transaction is not None:
@@ -243,7 +236,7 @@ class ChannelPublishing:
 
     async def _commit(self, transaction: OpenTransaction) -> None:
         if self._publisher is not None and transaction.has_messages:
-            await self._wait_for_answers()  # Messages from before tx.select come first.
+            await self._submissions.wait()  # Messages from before tx.select come first.
             await self._room(self._publisher)
         messages, returned = transaction.end()
         self._client.published += len(messages)

@@ -51,7 +51,7 @@ async def test_request_and_reply_across_nodes(cluster):
     await responder.send(REPLIES, "late", expires_at_ms=cluster.now_ms() - 1)
     await responder.send(REPLIES, "moved")
     assert await (await moved.subscribe(REPLIES)).bodies(1) == ["moved"]
-    await moved.client.delete_temporary(replies)
+    await moved.client.delete_destination(replies)
     assert (events[0], events[-1]) == ((replies, True), (replies, False))
     with fails(Problem.INVALID_DESTINATION, "deleted"):
         await responder.send(REPLIES, "too late")

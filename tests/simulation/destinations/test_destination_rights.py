@@ -153,7 +153,7 @@ def test_an_amqp_responder_needs_no_entry_even_if_it_is_late(run):
             await outsider.failure()
         assert await consumer.bodies(1) == ["pong"]
         consumer.subscription.close()
-        await requester.client.delete_temporary(parse_destination(REPLIES))
+        await requester.client.delete_destination(parse_destination(REPLIES))
         channel.publish(REPLIES, b"late")
         await channel.take(2, m.BasicAck)
 

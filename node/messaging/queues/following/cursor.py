@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable
 from itertools import zip_longest
-from typing import Any
 
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
@@ -14,8 +12,8 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.push.source import (
     NO_OPTIONS,
     ConsumerOptions,
-    Disposition,
     PushReceiver,
+    ReadOnlySource,
     SourcedMessage,
 )
 from node.messaging.queues.following.readers import Positions, ReadBatch, TopicReader, TopicReaders
@@ -27,7 +25,7 @@ BUFFER_BYTES_MAX = 256 << 10
 _RECORD_US, _HEADER_US, _STEP_US = 25, 2, 2_500
 
 
-class TopicCursor:
+class TopicCursor(ReadOnlySource):
     """Implements `MessageSource` for one receiver, and `Follower`.
 
     Its backlog is the topic itself. It delivers each record once, so settlements have no effect.
@@ -76,30 +74,6 @@ class TopicCursor:
         positions = self._positions if self.reader is None else self.reader.positions
         unread = sum(max(0, last - at) for last, at in zip_longest(end, positions, fillvalue=0))
         return unread + sum(len(batch.records) for batch in self._batches) - self._next
-
-    def settle(
-        self,
-        receipts: Sequence[Any],
-        disposition: Disposition,
-        *,
-        reason: str = "",
-        on_lost: Callable[[], None] | None = None,
-    ) -> None:
-        """Has nothing to do."""
-
-    def enlist(
-        self, receipts: Sequence[Any], disposition: Disposition
-    ) -> AbstractContextManager[None]:
-        return nullcontext()
-
-    def place_of(self, receipt: tuple[int, int]) -> tuple[int, int]:
-        return receipt
-
-    async def flush(self) -> None:
-        """Has nothing to wait for."""
-
-    async def quiesce(self) -> None:
-        """Has nothing that others could receive."""
 
     # --- following -------------------------------------------------------------------------------
 

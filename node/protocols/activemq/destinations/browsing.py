@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import Any
 
 from node.api.destinations.calls import ExclusiveQueue, NamedQueue
-from node.api.queues.consuming import Disposition, SourcedMessage
+from node.api.queues.consuming import ReadOnlySource, SourcedMessage
 from node.api.topics.topology import BYTES_LIMIT
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
@@ -99,8 +97,8 @@ async def temporary_messages(
         await pace.spend(values.spent_us)
 
 
-class Browser:
-    """Feeds a subscription with the messages of one queue. It is its own `FeedSource`."""
+class Browser(ReadOnlySource):
+    """Feeds a subscription with the messages of one queue. It is its own source."""
 
     def __init__(self, messages: AsyncIterator[SourcedMessage], feed: Feed) -> None:
         self.source = self
@@ -126,27 +124,3 @@ class Browser:
 
     async def count_ready(self) -> int:
         return self._is_running
-
-    def place_of(self, receipt: tuple[int, int]) -> tuple[int, int]:
-        return receipt
-
-    def settle(
-        self,
-        receipts: Sequence[Any],
-        disposition: Disposition,
-        *,
-        reason: str = "",
-        on_lost: Callable[[], None] | None = None,
-    ) -> None:
-        """Leaves the messages as they are."""
-
-    def enlist(
-        self, receipts: Sequence[Any], disposition: Disposition
-    ) -> AbstractContextManager[None]:
-        return nullcontext()
-
-    async def flush(self) -> None:
-        """Has nothing to wait for."""
-
-    async def quiesce(self) -> None:
-        """Has nothing that others could receive."""

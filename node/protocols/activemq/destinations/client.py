@@ -10,8 +10,7 @@ from functools import partial
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.auth.permissions import Action
-from node.api.context import RequestContext
-from node.api.destinations.directory import Subscriber, subscriber_of
+from node.api.destinations.directory import Subscriber
 from node.api.queues.named_queues import QueueLocked
 from node.api.transactions.buffer import TransactionBudget
 from node.base.filters.selector import Selector, SelectorError, admit_selector
@@ -30,7 +29,7 @@ from node.protocols.activemq.destinations.options import Receiver, SubscribeOpti
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
 from node.protocols.activemq.destinations.sending import Sender, SendListener
 from node.protocols.activemq.destinations.settling import Settlements
-from node.protocols.activemq.destinations.subscribing import Subscribing
+from node.protocols.activemq.destinations.subscribing import FeedAttacher
 from node.protocols.activemq.destinations.subscription import Subscription
 from node.protocols.activemq.destinations.targets import SendTargets, require_visible
 from node.protocols.activemq.destinations.temporaries import (
@@ -139,16 +138,12 @@ class Client:
 
         try:
             with as_errors():
-                await self._sent()  # The request covers the messages before it.
+                await self._sender.progress.wait()  # The request covers the messages before it.
                 await management.manage(request, self._parts, send)
-                await self._sent()
+                await self._sender.progress.wait()
         except DestinationError as error:
             note(error)
         done(failures[0] if failures else None)
-
-    async def _sent(self) -> None:
-        if (earlier := self._sender.progress.so_far()) is not None:
-            await earlier
 
     # --- consuming -------------------------------------------------------------------------------
 
@@ -169,9 +164,9 @@ class Client:
                 if durable is not None:
                     self._durables[options.durable_name] = None
                     subscription.on_stop.append(partial(self._durables.pop, options.durable_name))
-                    await self._parts.patiently(partial(self._remove_if_different, durable))
-                subscribing = Subscribing(self._parts, subscription, selector, durable)
-                await subscribing.open(self._temporaries)
+                    await self._parts.patiently(partial(self._api.delete_if_different, durable))
+                attacher = FeedAttacher(self._parts, subscription, selector, durable)
+                await attacher.open(self._temporaries)
         except BaseException:
             subscription.close()
             raise
@@ -184,7 +179,7 @@ class Client:
             raise DestinationError(Problem.ILLEGAL_STATE, "Durable consumer is in use")
         with as_errors():
             stored = await self._parts.patiently(
-                partial(self._stored, durable_queue(client_id, name))
+                partial(self._api.find_subscriber, durable_queue(client_id, name))
             )
             if stored is None or not self._api.may_see_subscriber(
                 stored, self._parts.new_context()
@@ -224,15 +219,6 @@ class Client:
             prefix=f"{queue}:",
         )
 
-    async def _stored(self, name: str, context: RequestContext) -> Subscriber | None:
-        queue = await self._api.find_queue(name, context)
-        return None if queue is None else subscriber_of(queue)
-
-    async def _remove_if_different(self, durable: Subscriber, context: RequestContext) -> None:
-        """As JMS requires, another topic or selector replaces the subscription."""
-        if (stored := await self._stored(durable.name, context)) and not stored.serves(durable):
-            await self._api.delete_subscriber(stored, context)
-
     # --- transactions ----------------------------------------------------------------------------
 
     def begin(self, transaction: Hashable) -> None:
@@ -254,9 +240,6 @@ class Client:
         the same id."""
         with as_errors():
             await self._temporaries.create(destination)
-
-    async def delete_temporary(self, destination: Destination) -> None:
-        await self._temporaries.delete(destination)
 
     async def delete_destination(self, destination: Destination) -> None:
         """Deletes queues that have no consumer, and topics that have no subscription."""

@@ -77,8 +77,7 @@ async def _store(
         return
     publisher = await sender.publisher()
     if messages:
-        if (earlier := sender.progress.so_far()) is not None:
-            await earlier
+        await sender.progress.wait()
         if not publisher.has_room:
             await publisher.room()
     if transaction.schedules:

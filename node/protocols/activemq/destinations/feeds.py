@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, Protocol
 
-from node.api.queues.consuming import Disposition, SourcedMessage
+from node.api.queues.consuming import Disposition, SettlingSource, SourcedMessage
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.records import generated_id, message_of
-from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record
 
 
@@ -29,36 +27,11 @@ class Delivered(NamedTuple):
 Taken = list[tuple[int, Delivered]]  # by rising tag
 
 
-class FeedSource(Protocol):
-    """Is the part of `MessageSource` that remains once a consumer is attached."""
-
-    async def count_ready(self) -> int: ...
-
-    def place_of(self, receipt: Any) -> tuple[int, int]: ...
-
-    def settle(
-        self,
-        receipts: Sequence[Any],
-        disposition: Disposition,
-        *,
-        reason: str = "",
-        on_lost: Callable[[], None] | None = None,
-    ) -> None: ...
-
-    def enlist(
-        self, receipts: Sequence[Any], disposition: Disposition
-    ) -> AbstractContextManager[AckRequest | None]: ...
-
-    async def flush(self) -> None: ...
-
-    async def quiesce(self) -> None: ...
-
-
 class Attachment(Protocol):
     """Describes a `Consumption` or a browser."""
 
     @property
-    def source(self) -> FeedSource: ...
+    def source(self) -> SettlingSource: ...
 
     @property
     def wake(self) -> Callable[[], None]: ...
@@ -93,7 +66,7 @@ class Feed:
     If its queue `drops_rejected` messages, they have to be copied to ActiveMQ.DLQ instead.
     """
 
-    source: FeedSource
+    source: SettlingSource
 
     def __init__(
         self,

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from node.api.exchanges.publishing import ExchangePublisher, RoutedMessage
+from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
-from node.protocols.activemq.destinations.progress import Progress
 from node.protocols.activemq.destinations.records import record_of, short_id
 from node.protocols.activemq.destinations.scheduling import is_scheduled, scheduled_copy
 from node.protocols.activemq.destinations.targets import Copy, SendTargets
@@ -44,7 +44,7 @@ class _AllCopies:
 
 
 class Sender:
-    """Needs no task for a message whose destination is ready."""
+    """Batches the sends of a connection. A message whose destination is ready needs no task."""
 
     def __init__(self, parts: ClientParts, targets: SendTargets) -> None:
         self.progress = Progress()
@@ -160,8 +160,8 @@ class Sender:
         done = _AllCopies(len(starts), done)
         for start in starts:
             await asyncio.sleep(0)
-            if start and (earlier := self.progress.so_far()) is not None:
-                await earlier
+            if start:
+                await self.progress.wait()
             places = range(start, min(start + at_once, len(copies)))
             waiting = self._accept(message, copies, done, within, is_repeatable, places)
             if waiting is not None:
@@ -234,6 +234,6 @@ def _encoded(
 
 
 def _fail(error: DestinationError, done: SendListener, within: Transaction | None) -> None:
-    if within is not None:  # Clients do not wait for such sends, so the commit has to tell them.
+    if within is not None:  # Clients do not wait for such sends, so the commit reports the failure.
         within.failure = within.failure or error
     done(error)

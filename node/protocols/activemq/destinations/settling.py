@@ -7,12 +7,12 @@ from collections.abc import Awaitable
 from functools import partial
 
 from node.api.exchanges.publishing import PATIENCE_S
-from node.api.queues.consuming import Disposition
+from node.api.queues.consuming import Disposition, SettlingSource
+from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
-from node.protocols.activemq.destinations.feeds import Delivered, Feed, FeedSource, Taken
+from node.protocols.activemq.destinations.feeds import Delivered, Feed, Taken
 from node.protocols.activemq.destinations.parts import ClientParts
-from node.protocols.activemq.destinations.progress import Progress
 from quorumq.v1.queues_pb2 import DeathOrigin
 
 CAUSE_BYTES_MAX = 1_000
@@ -26,7 +26,7 @@ class _Round:
     __slots__ = ("failure", "sources", "tasks")
 
     def __init__(self) -> None:
-        self.sources: dict[FeedSource, None] = {}
+        self.sources: dict[SettlingSource, None] = {}
         self.tasks: dict[asyncio.Task[None], None] = {}
         self.failure: DestinationError | None = None
 
@@ -74,7 +74,7 @@ class Settlements:
             on_lost = current.note_loss if is_final else None
             feed.source.settle(receipts, disposition, reason=cause, on_lost=on_lost)
 
-    def touch(self, source: FeedSource) -> _Round:
+    def touch(self, source: SettlingSource) -> _Round:
         """Makes the next flush include the source."""
         if (current := self._round) is None:
             current = self._round = _Round()
@@ -106,7 +106,7 @@ class Settlements:
             await earlier
         return current.failure
 
-    async def _flush_sources(self, sources: dict[FeedSource, None], current: _Round) -> None:
+    async def _flush_sources(self, sources: dict[SettlingSource, None], current: _Round) -> None:
         try:
             for source in sources:
                 await self._parts.patiently(partial(_flush, source))
@@ -144,7 +144,7 @@ class Settlements:
         await api.store_dead_letter(record, source.queue, origin, parts.new_context())
 
 
-async def _flush(source: FeedSource, _context: object) -> None:
+async def _flush(source: SettlingSource, _context: object) -> None:
     await source.flush()
 
 

@@ -39,7 +39,7 @@ FEEDS_MAX = 1_000  # of one subscription
 _SKIPPED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND", "PERMISSION_DENIED")
 
 
-class _Wanted(NamedTuple):
+class _FeedTarget(NamedTuple):
     """Names a queue or topic to read. Only one that the client has named `is_required`."""
 
     storage: NamedQueue | Topic
@@ -52,7 +52,7 @@ class _Wanted(NamedTuple):
         return storage.subscription_id if isinstance(storage, NamedQueue) else storage.topic_id
 
 
-class Subscribing:
+class FeedAttacher:
     """Serves one subscription, and follows the catalog for it if its sources can change.
 
     Its methods raise DestinationError and RequestRefused.
@@ -113,12 +113,12 @@ class Subscribing:
 
     # --- what to read ----------------------------------------------------------------------------
 
-    async def _wanted(self) -> dict[str, _Wanted]:
+    async def _wanted(self) -> dict[str, _FeedTarget]:
         """All consumers with patterns search again after a change, so they take turns."""
         return await self._parts.api.work.run(self._search())
 
-    def _search(self) -> Steps[dict[str, _Wanted]]:
-        wanted: dict[str, _Wanted] = {}
+    def _search(self) -> Steps[dict[str, _FeedTarget]]:
+        wanted: dict[str, _FeedTarget] = {}
         for member in self._members:
             if member.is_pattern:
                 yield self._directory.search_us
@@ -126,7 +126,7 @@ class Subscribing:
             self._add_allowed(wanted, found)
         return wanted
 
-    def _add_allowed(self, wanted: dict[str, _Wanted], found: Iterator[_Wanted]) -> None:
+    def _add_allowed(self, wanted: dict[str, _FeedTarget], found: Iterator[_FeedTarget]) -> None:
         context = self._parts.new_context()
         for one in found:
             if isinstance(storage := one.storage, NamedQueue):
@@ -139,7 +139,7 @@ class Subscribing:
             text = f"a consumer may read {FEEDS_MAX} destinations, but {len(wanted)} match"
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
 
-    def _of_durable(self, durable: Subscriber, member: Destination) -> Iterator[_Wanted]:
+    def _of_durable(self, durable: Subscriber, member: Destination) -> Iterator[_FeedTarget]:
         namespace = self._parts.namespace
         if (own := self._directory.queue(namespace, durable.name)) is None:
             raise _deleted(durable.name)
@@ -150,17 +150,17 @@ class Subscribing:
         )
         for name, queue in queues.items():
             if queue is not None:
-                yield _Wanted(queue, Destination(Kind.TOPIC, name), name in durable.topics)
+                yield _FeedTarget(queue, Destination(Kind.TOPIC, name), name in durable.topics)
 
-    def _of(self, member: Destination) -> Iterator[_Wanted]:
+    def _of(self, member: Destination) -> Iterator[_FeedTarget]:
         namespace, directory = self._parts.namespace, self._directory
         if member.kind is Kind.TOPIC and member.is_pattern:
             for name, topic in directory.topics(namespace, member.name):
-                yield _Wanted(topic, Destination(Kind.TOPIC, name), False)
+                yield _FeedTarget(topic, Destination(Kind.TOPIC, name), False)
         elif member.kind is Kind.TOPIC:
             if (found := directory.topic(namespace, member.name)) is None:
                 raise _deleted(member.name)
-            yield _Wanted(found, member, True)
+            yield _FeedTarget(found, member, True)
         elif member.kind is Kind.QUEUE and member.is_pattern:
             for queue in directory.queues(namespace, member.name):
                 yield from self._of_queue(queue, is_required=False)
@@ -169,13 +169,13 @@ class Subscribing:
                 raise _deleted(member.name)
             yield from self._of_queue(named, is_required=True)
 
-    def _of_queue(self, queue: NamedQueue, *, is_required: bool) -> Iterator[_Wanted]:
+    def _of_queue(self, queue: NamedQueue, *, is_required: bool) -> Iterator[_FeedTarget]:
         destination = Destination(Kind.QUEUE, queue.name)
-        yield _Wanted(queue, destination, is_required)
+        yield _FeedTarget(queue, destination, is_required)
         if subscriber_of(queue) is not None:
             direct = self._directory.queue(self._parts.namespace, queue.name + DIRECT_SUFFIX)
             if direct is not None:
-                yield _Wanted(direct, destination, False)
+                yield _FeedTarget(direct, destination, False)
 
     # --- attaching -------------------------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class Subscribing:
                     if wanted.is_required or refused.reason not in _SKIPPED:
                         raise
 
-    async def _attach(self, wanted: _Wanted, context: RequestContext) -> None:
+    async def _attach(self, wanted: _FeedTarget, context: RequestContext) -> None:
         feed, storage = self._feed(_origin(wanted)), wanted.storage
         if isinstance(storage, NamedQueue):
             if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
@@ -235,10 +235,9 @@ class Subscribing:
     async def _attach_temporary(self, member: Destination, temporaries: OwnTemporaries) -> None:
         queue = temporaries.queue(member)
         if member.is_topic:
-            subscribers = temporaries.topic(member).subscribers
-            queue = self._api.open_mailbox(self._parts.owner)
-            subscribers[queue] = self._selector
-            self._subscription.on_stop.append(partial(subscribers.pop, queue))
+            topic = temporaries.topic(member)
+            queue = topic.subscribe(self._parts.owner, self._selector)
+            self._subscription.on_stop.append(partial(topic.unsubscribe, queue))
         feed = self._feed(FeedOrigin(queue.storage_id, member, True, queue=str(member)))
         feed.checks_expiry, feed.drops_rejected = True, not member.is_topic
         consumption = await self._parts.api.consuming.consume(
@@ -279,7 +278,7 @@ class Subscribing:
 
     # --- browsing --------------------------------------------------------------------------------
 
-    def _browse(self, found: dict[str, _Wanted], temporaries: OwnTemporaries) -> None:
+    def _browse(self, found: dict[str, _FeedTarget], temporaries: OwnTemporaries) -> None:
         browsers = []
 
         def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
@@ -313,7 +312,7 @@ class Subscribing:
             self._subscription.browsed()
 
 
-def _origin(wanted: _Wanted) -> FeedOrigin:
+def _origin(wanted: _FeedTarget) -> FeedOrigin:
     storage, destination, is_required = wanted
     if isinstance(storage, NamedQueue):
         names = storage.name, storage.topic, storage.subscription

@@ -2,66 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 
 from node.api.destinations.calls import DestinationApi, ExclusiveQueue
-from node.api.queues.consuming import SourcedMessage
+from node.api.destinations.temporary_topic import TemporaryTopic
 from node.api.queues.named_queues import QueueLocked
-from node.base.filters.jms_fields import selector_lookup
-from node.base.filters.selector import Selector
-from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedWork
 from node.protocols.activemq.destinations.destination import Destination, parse_destination
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.parts import ClientParts
-from quorumq.v1.records_pb2 import Record
 
 TEMPORARIES_MAX = 1_000  # of one connection
-_STEP_US, _COPY_US, _COPIED_BYTES_PER_US = 100, 30, 500
 
 TemporaryListener = Callable[[Destination, bool], None]
-
-
-class TemporaryTopic:
-    """Implements `PushReceiver`. It copies what reaches the topic's queue to the mailbox of each
-    subscriber. They all belong to the topic's connection, and are therefore on this node."""
-
-    priority = 0
-    is_auto_ack = True
-
-    wake: Callable[[], None]  # of its consumption
-
-    def __init__(self, api: DestinationApi, work: PacedWork) -> None:
-        self.subscribers: dict[ExclusiveQueue, Selector | None] = {}
-        self._api, self._work = api, work
-        self._is_copying = False
-
-    def room(self) -> int:
-        return 0 if self._is_copying else 1
-
-    def deliver(self, message: SourcedMessage) -> None:
-        self._is_copying = True
-        self._work.start(self._copy(message.record))
-
-    def _copy(self, record: Record) -> Iterator[int]:
-        data, values = record.SerializeToString(), selector_lookup(record)
-        has_yielded = False
-        for mailbox, selector in list(self.subscribers.items()):
-            if mailbox in self.subscribers and (selector is None or selector.selects(values)):
-                self._api.put(mailbox, data)
-                values.spent_us += _COPY_US + len(data) // _COPIED_BYTES_PER_US
-            if values.spent_us >= _STEP_US:
-                has_yielded = True
-                yield values.take_spent_us()
-        self._is_copying = False
-        if has_yielded:
-            asyncio.get_running_loop().call_soon(self.wake)
-
-    def cancelled(self, why: RequestRefused) -> None:
-        for mailbox in list(self.subscribers):
-            mailbox.close()
 
 
 class OwnTemporaries:
@@ -89,9 +42,7 @@ class OwnTemporaries:
         except QueueLocked:
             raise _not_own(destination) from None
         if destination.is_topic:
-            topic = TemporaryTopic(parts.api.destinations, parts.api.work)
-            topic.wake = (await parts.api.consuming.consume(queue, topic, parts.new_context())).wake
-            topic.wake()
+            topic = await parts.api.destinations.open_temporary_topic(queue, parts.new_context())
             self._topics[destination] = topic
         self._queues[destination] = queue
 
