@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from cluster import features
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup
+from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.rpc.fan_out import ask_all
-from node.delivery.passing_time import passing_ms
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.subscription_use import IN_USE, SubscriptionUseProbe
+from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.group_records import active_group
 from node.store.metadata.partition_router import PartitionRouter
@@ -96,7 +96,7 @@ class IdleSubscriptions:
         catalog, seen_changes = self._catalog, 0
         expiring: dict[int, list[Subscription]] = {}  # by topic number
         led: dict[int, _TopicClocks] = {}
-        async for elapsed_ms in passing_ms(_TICK_S):
+        async for elapsed_ms in every(_TICK_S):
             self._now_ms += elapsed_ms
             if catalog.subscription_changes != seen_changes:
                 seen_changes, expiring = catalog.subscription_changes, {}
@@ -139,14 +139,14 @@ class IdleSubscriptions:
             raise RequestRefused("NO_LEADER", "another node leads partition 0")
         wall_ms = local.store.stamp().wall_time_ms
         has_jumped = local.store.confirmed_ms() < wall_ms
-        marks, expired = [], []
+        marks, expired = [], {}
         for clock, digest in zip(clocks, digests, strict=True):
             mark = self._observe(clock, digest, wall_ms)
             if self._schedule(clock, wall_ms) and not (has_jumped and clock.is_inherited):
-                expired.append(clock.row)
+                expired[f"{clock.row.name} of {topic.name}"] = clock.row
             elif self._is_news(mark, clock.row):
                 marks.append(mark)
-        await ask_all(expired, lambda row: self._delete(topic, row))
+        await reap("subscription", expired, lambda row: self._delete(topic, row))
         if marks:
             command = t.SetIdleMarks(marks=tuple(marks))
             await self._access.command(lambda: command, c.Done, Deadline(_ASK_S))
@@ -176,10 +176,10 @@ class IdleSubscriptions:
             # The wall clock was ahead when this node took over.
             idle_ms = max(0, wall_ms - clock.mark.since_ms)
             clock.idle_from_ms = now_ms - idle_ms
-        left_ms = max(period_ms - idle_ms, clock.spared_until_ms - now_ms)
+        left_ms = expires_in_ms(period_ms, idle_ms, grace_ms=clock.spared_until_ms - now_ms)
         step_ms = period_ms // _POLLS if idle_ms else min(period_ms // _POLLS, _RECENT_POLL_MS)
-        clock.poll_at_ms = now_ms + (min(step_ms, left_ms) if left_ms > 0 else _RETRY_MS)
-        return left_ms <= 0
+        clock.poll_at_ms = now_ms + (min(step_ms, left_ms) if left_ms else _RETRY_MS)
+        return not left_ms
 
     def _is_news(self, mark: IdleMark, row: Subscription) -> bool:
         stored = self._catalog.idle_marks.get(row.number)
@@ -198,9 +198,5 @@ class IdleSubscriptions:
                 raise RequestRefused("OPERATION_CONFLICT", "its group has members again")
             return t.DeleteSubscription(subscription_id=row.subscription_id)
 
-        try:
-            await self._access.command(command, c.Done, Deadline(_ASK_S))
-        except RequestRefused as refused:  # The next poll tries again.
-            logger.info("subscription %s of %s stays for now: %s", row.name, topic.name, refused)
-        else:
-            logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)
+        await self._access.command(command, c.Done, Deadline(_ASK_S))
+        logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)

@@ -15,6 +15,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from node.base.background.timing import poll_until
+
 logger = logging.getLogger(__name__)
 
 HUGE_PAGE_BYTES = 2 << 20
@@ -43,8 +45,7 @@ def dense_ranges(smaps: str) -> Iterator[tuple[int, int]]:
 async def collapse_when_busy() -> None:
     """Calls `collapse` once, after the process has done some work."""
     due_s = time.process_time() + _BUSY_CPU_S
-    while time.process_time() < due_s:  # noqa: ASYNC110 (no event announces CPU time)
-        await asyncio.sleep(_POLL_S)
+    await poll_until(lambda: time.process_time() >= due_s, _POLL_S)
     try:
         await asyncio.to_thread(collapse)
     except OSError as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
@@ -21,6 +21,7 @@ from node.api.auth.permissions import ANONYMOUS, AuthMethod, Principal
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.api.auth.shares import Slots
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.base.background.timing import every
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
@@ -177,11 +178,10 @@ class Admission:
 
         return self._call(operation, rules, metered)
 
-    async def review_tickets(self) -> NoReturn:
+    async def review_tickets(self) -> None:
         """Revokes calls whose credentials or rights have ended since they were admitted."""
         reviewed_version = 0
-        while True:
-            await asyncio.sleep(REVIEW_EVERY_S)
+        async for _ in every(REVIEW_EVERY_S):
             self._authenticator.root_token.reload()
             self.quotas.forget_idle()
             has_changed, reviewed_version = (

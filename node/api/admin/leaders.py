@@ -7,6 +7,7 @@ import asyncio
 from cluster.api import Cluster, Leadership, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.api.admin.partition_views import PartitionViews
+from node.base.background.timing import QUICK_RETRY_S
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.store.metadata.catalog_access import CatalogAccess
@@ -15,7 +16,6 @@ from quorumq.v1 import admin_pb2 as pb
 
 TRANSFER_S = 5.0
 _ARRIVAL_S = 1.5  # Raft gives an attempt up after an election timeout
-_PAUSE_S = 0.05
 
 
 class AdminLeaders:
@@ -60,7 +60,7 @@ class AdminLeaders:
                 if isinstance(error, RequestRefused) and error.reason != "NO_LEADER":
                     raise
                 trouble = str(error)
-                await asyncio.sleep(min(_PAUSE_S, within.left_s()))
+                await asyncio.sleep(min(QUICK_RETRY_S, within.left_s()))
                 known = self._router.leadership(group_id) or known
         raise RequestRefused("OPERATION_CONFLICT", f"the leadership stays where it is: {trouble}")
 

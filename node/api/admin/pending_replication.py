@@ -9,6 +9,8 @@ from cluster import features
 from cluster.api import Cluster
 from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup
+from node.base.background.leading import while_leading
+from node.base.background.timing import SLOW_RETRY_S
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import CatalogAccess
@@ -20,7 +22,7 @@ from node.store.metadata.topics.replication import pending_factor
 logger = logging.getLogger(__name__)
 
 _TOPICS_PER_COMMAND = 200
-_TIMEOUT_S, _RETRY_S = 30.0, 1.0
+_TIMEOUT_S = 30.0
 _PAUSE_S_PER_TOPIC = 0.000_2  # Checking a topic takes microseconds, so this bounds the CPU share.
 
 
@@ -28,28 +30,22 @@ class PendingReplication:
     """Changes only the factor. The reconciler then adds the replicas, a few at a time."""
 
     def __init__(self, cluster: Cluster, access: CatalogAccess, tasks: TaskGroup) -> None:
-        self._cluster = cluster
         self._access = access
         self._woken = asyncio.Event()
-        cluster.on_change(lambda _changes: self._wake())
-        cluster.machine.on_leadership(lambda _term, _is_leader: self._wake())
-        tasks.start(self._run(), name="pending replication")
-
-    def _wake(self) -> None:
-        if self._cluster.machine.is_leader:
-            self._woken.set()
+        cluster.on_change(lambda _changes: self._woken.set())
+        tasks.start(while_leading(cluster.machine, self._run), name="pending replication")
 
     async def _run(self) -> None:
         while True:
-            await self._woken.wait()
             self._woken.clear()
             try:
                 await self.raise_due(Deadline(_TIMEOUT_S))
             except RequestRefused as refused:
                 logger.warning("raising replication factors was interrupted: %s", refused)
-                await asyncio.sleep(_RETRY_S)
-                self._wake()
+                await asyncio.sleep(SLOW_RETRY_S)
+                self._woken.set()
             await asyncio.sleep(self._access.catalog.topic_count * _PAUSE_S_PER_TOPIC)
+            await self._woken.wait()
 
     async def raise_due(self, deadline: Deadline) -> None:
         """Raises every factor that the cluster allows. Any node may call it. Raises

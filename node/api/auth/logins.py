@@ -13,10 +13,11 @@ import re
 import secrets
 from collections import defaultdict
 from collections.abc import Callable
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
 from cluster.api import Cluster, PeerError, peer_method
 from node.api.auth.permissions import AuthMethod, Principal
+from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
 from node.v1 import logins_pb2 as pb
 
@@ -77,10 +78,9 @@ class LoginStore:
         """Raises RequestRefused UNAUTHENTICATED if the login's node does not answer."""
         await self._ask(secret, end=True)
 
-    async def review(self) -> NoReturn:
+    async def review(self) -> None:
         """Removes invalid logins, so that enabling a user again does not revive them."""
-        while True:
-            await asyncio.sleep(_REVIEW_EVERY_S)
+        async for _ in every(_REVIEW_EVERY_S):
             self._logins = {key: one for key, one in self._logins.items() if self._is_valid(one)}
 
     def _is_valid(self, login: _Login) -> bool:

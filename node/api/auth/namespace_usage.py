@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import NoReturn
 
 from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.interfaces import StorageError
+from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.store.metadata.partition_router import PartitionRouter
@@ -52,15 +52,14 @@ class NamespaceUsage:
                 limit=("stored_bytes_per_namespace", quota.stored_bytes_max),
             )
 
-    async def run(self) -> NoReturn:
-        while True:
+    async def run(self) -> None:
+        async for _ in every(MEASURE_EVERY_S, at_once=True):
             while not self._catalog.storage_quotas():
                 self._shares = {}
                 await self._cluster.controller.shows(self._catalog.version + 1)
             node_ids = [member.node_id for member in self._catalog.members()]
             self._shares = {n: self._shares.get(n, NamespaceShares()) for n in node_ids}
             await ask_all(node_ids, self._update)
-            await asyncio.sleep(MEASURE_EVERY_S)
 
     async def _serve(self, _request: Empty) -> NamespaceShares:
         return self._shares.get(self._cluster.node_id) or NamespaceShares()

@@ -25,6 +25,7 @@ from node.api.context import RequestContext
 from node.api.exchanges.calls import RoutingApi
 from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, RoutedMessage
 from node.api.transactions.fenced import FencedTransactionApi, ProducerEpoch
+from node.base.background.timing import QUICK_RETRY_S
 from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
@@ -47,7 +48,6 @@ SESSION_BYTES_MAX = 64
 
 _PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
 _CONSUME = AccessRule(Action.CONSUME, "topic", "subscription")
-_RETRY_S = 0.05
 
 AckResolver = Callable[[AckRequest, Call], Awaitable[Rule]]
 _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
@@ -196,7 +196,7 @@ class TransactionApi:
                     if is_in_doubt:
                         raise RequestRefused("OUTCOME_UNKNOWN", error.message) from None
                     raise
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(QUICK_RETRY_S)
             else:
                 return response.state == pb.TRANSACTION_STATE_COMMITTED
 

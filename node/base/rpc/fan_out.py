@@ -19,6 +19,7 @@ async def ask_all(
     ask: Callable[[T], Awaitable[R]],
     *,
     comes_last: Callable[[T], bool] = lambda _item: False,
+    at_once: int = AT_ONCE_MAX,
 ) -> list[R | RequestRefused]:
     """One answer an item, in order. A refusal is an answer too; other errors are raised.
     `comes_last`: who may take all the time there is, so that the others have their answers."""
@@ -33,7 +34,7 @@ async def ask_all(
                 answers[number] = refused
 
     async with TaskGroup("ask-all") as tasks:
-        for number in range(1, min(AT_ONCE_MAX, len(items))):
+        for number in range(1, min(at_once, len(items))):
             tasks.start(work(numbered), name=str(number))
         await work(numbered)  # mostly there is one item, and a task costs more than it does
     return [answer for answer in answers if answer is not None]

@@ -11,6 +11,7 @@ import time
 from cryptography import x509
 
 from cluster.tls_stream import TlsFailed, TlsStream
+from node.base.background.timing import every
 from node.base.config import NodeConfig
 from node.base.tls.certificates import TlsFileError, is_issued_by
 from node.base.tls.material import TlsFiles, TlsMaterial
@@ -98,8 +99,7 @@ class TlsTerminator:
 
     async def watch_files(self) -> None:
         """Reloads the files whenever they change, until it is cancelled."""
-        while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
+        async for _ in every(_POLL_INTERVAL_S):
             await self.reload()
 
     async def reload(self) -> None:

@@ -7,6 +7,7 @@ import secrets
 from contextlib import suppress
 from typing import NamedTuple
 
+from node.base.background.timing import every
 from node.base.rpc import backup_methods as methods
 from node.cli.backup.calls import BackupCalls
 from node.v1 import backup_pb2 as pb
@@ -55,8 +56,7 @@ class CommitHold:
             return hold is not None and await self._release(hold)
 
     async def keep_renewing(self) -> None:
-        while True:
-            await asyncio.sleep(_RENEW_EVERY_S)
+        async for _ in every(_RENEW_EVERY_S):
             async with self._changing:
                 if self._hold is not None:
                     self._hold = await self._renewed(self._hold)

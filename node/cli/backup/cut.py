@@ -28,6 +28,7 @@ from contextlib import suppress
 
 from cluster import features
 from cluster.tasks import TaskGroup
+from node.base.background.timing import every
 from node.cli.backup.calls import BackupCalls, ClusterCatalog, PartitionId, places_of
 from node.cli.backup.commit_hold import CommitHold
 from node.cli.backup.errors import BackupFailed
@@ -281,8 +282,7 @@ class ConsistentCut:
                 self._held.clear()
 
     async def _keep_renewing(self) -> None:
-        while True:
-            await asyncio.sleep(_RENEW_EVERY_S)
+        async for _ in every(_RENEW_EVERY_S):
             await self._change_holds(pb.LETTER_HOLD_RENEW)
             await for_each(list(self._open.values()), PartitionCopy.keep_alive, CALLS_AT_ONCE)
 

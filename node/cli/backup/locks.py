@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Literal
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import every
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.store import BackupStore
 
@@ -62,8 +63,7 @@ class StoreLock:
             raise BackupFailed("STORE_LOCKED", "the lock on the store has lapsed; run it again")
 
     async def keep_renewed(self) -> None:
-        while True:
-            await asyncio.sleep(_RENEW_EVERY_S)
+        async for _ in every(_RENEW_EVERY_S):
             self.check()
             began_at_s = time.time()
             with suppress(BackupFailed):  # The next attempt may succeed in time.

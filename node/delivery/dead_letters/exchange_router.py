@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.coalescer import Coalescer, batch_length
 from node.base.counters import NodeCounters
 from node.base.records.deaths import add_death, cycle_queues
 from node.base.records.delay_header import delayed_copy
@@ -85,13 +86,8 @@ class _HeldLetters:
     waiting: dict[object, RoutedLetter] = field(default_factory=dict)
 
     def next_batch(self) -> dict[object, RoutedLetter]:
-        batch, size = dict[object, RoutedLetter](), 0
-        for key, letter in islice(self.waiting.items(), BATCH_RECORDS):
-            size += letter.record.ByteSize()
-            if batch and size > BATCH_BYTES:
-                break
-            batch[key] = letter
-        return batch
+        sizes = (letter.record.ByteSize() for letter in self.waiting.values())
+        return dict(islice(self.waiting.items(), batch_length(sizes, BATCH_RECORDS, BATCH_BYTES)))
 
 
 class DeadLetterRouter:
@@ -117,12 +113,11 @@ class DeadLetterRouter:
         self._router = router
         self._store = store
         self._exchanges = exchanges
-        self._tasks = tasks
         self._wall_ms = wall_ms
         self._counters = counters
         self._turn = asyncio.Lock()
         # By namespace and exchange, so that a slow exchange delays no other.
-        self._pending: dict[tuple[str, str], deque[tuple[RoutedLetter, int]]] = {}
+        self._pending = Coalescer(tasks, "dead letters", self._route_next)
         self._pending_bytes = 0
         self._is_full = False
         # Numbers start again with each process, which therefore is an origin of its own.
@@ -272,12 +267,10 @@ class DeadLetterRouter:
 
         The records are not modified. Those beyond PENDING_BYTES_MAX are dropped.
         """
-        if (pending := self._pending.get((namespace, exchange))) is None:
-            try:
-                self._tasks.start(self._route_pending(namespace, exchange), name="dead letters")
-            except TaskGroupClosing:
-                return
-            pending = self._pending[namespace, exchange] = deque()
+        try:
+            pending = self._pending[namespace, exchange]
+        except TaskGroupClosing:
+            return
         origin = DeathOrigin(at_ms=self._wall_ms())
         for place, record in enumerate(records):
             data = record.SerializeToString()
@@ -313,31 +306,21 @@ class DeadLetterRouter:
         finally:
             held.waiting.pop(key, None)
 
-    async def _route_pending(self, namespace: str, exchange: str) -> None:
-        pending = self._pending[namespace, exchange]
-        while pending:
-            letters, size, held = list[RoutedLetter](), 0, 0
-            while pending and len(letters) < BATCH_RECORDS:
-                letter, letter_bytes = pending[0]
-                size += letter_bytes - _RECORD_OVERHEAD_BYTES
-                if letters and size > BATCH_BYTES:
-                    break
-                letters.append(letter)
-                held += pending.popleft()[1]
-            await self._route_from_memory(namespace, exchange, letters)
-            self._pending_bytes -= held
-        del self._pending[namespace, exchange]
-        self._is_full &= self._pending_bytes > 0
-
-    async def _route_from_memory(
-        self, namespace: str, exchange: str, letters: Sequence[RoutedLetter]
+    async def _route_next(
+        self, key: tuple[str, str], pending: deque[tuple[RoutedLetter, int]]
     ) -> None:
+        namespace, exchange = key
+        sizes = (size - _RECORD_OVERHEAD_BYTES for _, size in pending)
+        batch = [pending.popleft() for _ in range(batch_length(sizes, BATCH_RECORDS, BATCH_BYTES))]
+        letters = [letter for letter, _ in batch]
         try:
             source = f"{self._process} to {exchange}"
             await self._route_numbered(namespace, exchange, source, letters)
         except RequestRefused as refused:
             self._counters.lost_dead_letters += len(letters)
             logger.warning("dead letters for exchange %r may be lost: %s", exchange, refused)
+        self._pending_bytes -= sum(size for _, size in batch)
+        self._is_full &= self._pending_bytes > 0
 
     async def _route_numbered(
         self, namespace: str, exchange: str, source: str, letters: Sequence[RoutedLetter]

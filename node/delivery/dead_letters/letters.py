@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from node.base.background.timing import RETRY_S, backoff_s
 from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, deaths_of
 from node.base.records.headers import remove_headers
 from node.base.records.ingest import BYTES_LIMIT, BatchLimits
@@ -23,7 +24,7 @@ from quorumq.v1 import records_pb2
 
 # A command holds this much, and at least one record.
 BATCH_BYTES, BATCH_RECORDS = 256 << 10, 1_000
-_RETRY_S, _RETRY_S_MAX = 0.1, 10.0
+_RETRY_S_MAX = 10.0
 _GATE_RETRY_S = 0.01
 
 RETURN_PREFIX = "back from "  # of the topic id in the origin of redriven copies
@@ -128,8 +129,7 @@ def numbered_by(router: PartitionRouter, local: LocalReplica, topic: Topic) -> s
 
 
 def retry_after_s(failures: int) -> float:
-    """Returns the backoff. Its exponent is capped because a topic may be missing for months."""
-    return min(_RETRY_S * 2.0 ** min(failures, 10), _RETRY_S_MAX)
+    return backoff_s(failures, 2 * RETRY_S, _RETRY_S_MAX)
 
 
 def batch_of(records: Sequence[bytes]) -> bytes:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
 from node.base.counters import NodeCounters
 from node.base.records.batches import records_of
 from node.base.records.ingest import BYTES_LIMIT
@@ -74,41 +75,34 @@ class DeadLetterMover:
     ) -> None:
         self._counters = counters
         self._router = router
-        self._tasks = tasks
-        self._moving: dict[QueueLeader, None] = {}
+        self._moving = KeyedTasks(tasks, "dead letters")
         self.store = LetterStore(router, disk)
 
     def move(self, local: LocalReplica, leader: QueueLeader) -> None:
         """Starts moving the queue's dead letters, until none are left or its leader ends."""
-        if leader not in self._moving:
-            self._moving[leader] = None
-            name = f"dead letters of {leader.queue.subscription_id}"
-            self._tasks.start(self._move_all(local, leader), name=name)
+        self._moving.start(leader, self._move_all, local, leader)
 
     async def _move_all(self, local: LocalReplica, leader: QueueLeader) -> None:
         failures = 0
-        try:
-            while leader.queue.dead_letters and not leader.has_ended:
-                try:
-                    if below := await self._move_batch(local, leader):
-                        await leader.dead_letters.record_moved(below)
-                    failures = 0
-                except (CorruptRow, CorruptEntry) as error:
-                    await self._router.repair(local, error)
-                    failures += 1
-                except RequestRefused as refused:
-                    if not failures:
-                        logger.warning(
-                            "group %d: dead letters of subscription %s wait: %s",
-                            local.group_id,
-                            leader.queue.subscription_id,
-                            refused,
-                        )
-                    failures += 1
-                if failures:
-                    await asyncio.sleep(retry_after_s(failures))
-        finally:
-            del self._moving[leader]
+        while leader.queue.dead_letters and not leader.has_ended:
+            try:
+                if below := await self._move_batch(local, leader):
+                    await leader.dead_letters.record_moved(below)
+                failures = 0
+            except (CorruptRow, CorruptEntry) as error:
+                await self._router.repair(local, error)
+                failures += 1
+            except RequestRefused as refused:
+                if not failures:
+                    logger.warning(
+                        "group %d: dead letters of subscription %s wait: %s",
+                        local.group_id,
+                        leader.queue.subscription_id,
+                        refused,
+                    )
+                failures += 1
+            if failures:
+                await asyncio.sleep(retry_after_s(failures))
 
     async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> int:
         """Moves one batch. Returns the number below which all are stored now, or 0 if there are

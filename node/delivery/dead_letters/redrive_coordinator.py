@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from cluster.controller import commands as c
 from cluster.controller.model import Operation, OperationKind, OperationState
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.letters import retry_after_s
@@ -72,15 +74,13 @@ class RedriveCoordinator:
         self._router = router
         self._access = access
         self._redriver = redriver
-        self._tasks = tasks
-        self._running: dict[str, None] = {}  # operations that this node carries out
+        self._redrives = KeyedTasks(tasks, "redrive")
         tasks.start(self._watch(), name="redrive operations")
 
     async def _watch(self) -> None:
         seen_version = 0
         rows: list[Operation] = []
-        while True:
-            await asyncio.sleep(_POLL_S)
+        async for _ in every(_POLL_S):
             catalog = self._access.catalog
             if catalog.version != seen_version:
                 seen_version = catalog.version
@@ -88,9 +88,8 @@ class RedriveCoordinator:
                 rows = [row for row in running if row.kind == OperationKind.REDRIVE]
             for row in rows:
                 topic = catalog.topic(row.owner)
-                if row.operation_id not in self._running and topic and self._is_mine(row, topic):
-                    self._running[row.operation_id] = None
-                    self._tasks.start(self._run(row, topic), name=f"redrive {row.operation_id}")
+                if topic and self._is_mine(row, topic):
+                    self._redrives.start(row.operation_id, self._run, row, topic)
 
     def _is_mine(self, row: Operation, topic: Topic) -> bool:
         """Returns whether the operation is still running, and this node coordinates it."""
@@ -110,8 +109,6 @@ class RedriveCoordinator:
             await self._end(row, progress, _NONE_DELETED if wanted.discard else _NONE_MOVED)
         except RequestRefused as refused:  # The controller has failed, so a leader starts over.
             logger.info("redrive %s goes on later: %s", row.operation_id, refused)
-        finally:
-            del self._running[row.operation_id]
 
     async def _drain(
         self,

@@ -21,6 +21,7 @@ from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
+from node.base.background.timing import every
 from node.base.counters import NodeCounters
 from node.base.records.batches import records_of
 from node.base.records.ingest import BYTES_LIMIT, FEATURES, SCHEDULED, ingest
@@ -138,8 +139,7 @@ class Redriver:
 
     async def _watch(self) -> None:
         """Finishes departures that no step will, because their operation may have ended."""
-        while True:
-            await asyncio.sleep(_POLL_S)
+        async for _ in every(_POLL_S):
             for local in self._router.consumed():
                 if local.store.machine.redrives.departing and local.group_id not in self._locks:
                     name = f"dead letters leave group {local.group_id}"

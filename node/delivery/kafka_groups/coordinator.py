@@ -11,6 +11,9 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
+from node.base.background.leading import while_leading
+from node.base.background.timing import every
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.commits import GroupCommits
 from node.delivery.kafka_groups.locator import REMOVE_MEMBER, CoordinatorLocator
@@ -19,6 +22,7 @@ from node.delivery.kafka_groups.model import GroupError, GroupRefused, MemberCla
 from node.delivery.kafka_groups.offsets import GroupOffsets
 from node.delivery.kafka_groups.removal import GroupRemoval
 from node.delivery.kafka_groups.term import CoordinatorTerm
+from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import ObjectStore
 from node.store.metadata.objects.endpoints import endpoints_of
@@ -60,7 +64,7 @@ class GroupCoordinator:
         self.commits = GroupCommits(router, self._offsets)
         self.removal = GroupRemoval(self._offsets, self.commits)
         cluster.calls.serve(REMOVE_MEMBER, self._remove_here)
-        tasks.start(self._watch(), name="consumer groups")
+        tasks.start(while_leading(cluster.machine, self._coordinate), name="consumer groups")
 
     def term(self) -> CoordinatorTerm:
         """Raises GroupRefused unless this node is the coordinator."""
@@ -86,26 +90,22 @@ class GroupCoordinator:
             raise PeerError("RETRY", str(refused)) from refused
         return Empty()
 
-    async def _watch(self) -> None:
-        loop = asyncio.get_running_loop()
-        swept: CoordinatorTerm | None = None
-        sweep_at, ticks = 0.0, 0
-        while True:
-            await asyncio.sleep(_WATCH_S)
-            try:
-                term = self.term()
-            except GroupRefused:
-                swept, ticks = None, 0
-                continue
-            if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0:
-                await self._move_to_a_listener()
-            if term is not swept:
-                await self._load(term)
-            elif loop.time() >= sweep_at:
-                await self._sweep(term)
-            else:
-                continue
-            swept, sweep_at = term, loop.time() + _SWEEP_S
+    async def _coordinate(self) -> None:
+        sweep: Deadline | None = None
+        ticks = 0
+        try:
+            async for _ in every(_WATCH_S):
+                with suppress(GroupRefused):  # The cluster may have nodes of an older version.
+                    term = self.term()
+                    if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0:
+                        await self._move_to_a_listener()
+                    if sweep is None or not sweep.left_s():
+                        await (self._load(term) if sweep is None else self._sweep(term))
+                        sweep = Deadline(_SWEEP_S)
+        finally:
+            self._clean_version = 0  # A sweep may have been interrupted.
+            if self._term is not None and not self._term.is_current:
+                self._term = None
 
     async def _move_to_a_listener(self) -> None:
         """Hands the controller over if only other nodes can be reached by the groups' clients."""
@@ -137,6 +137,7 @@ class GroupCoordinator:
             return
         self._clean_version, self._clean_until_ms = catalog.version, math.inf
         cleaned, self._cleaned = self._cleaned, {}
+        expired = {}
         for number, (key, summary) in enumerate(group_summaries(catalog).items(), 1):
             if number % _GROUPS_PER_TURN == 0:
                 await asyncio.sleep(0)
@@ -147,11 +148,15 @@ class GroupCoordinator:
                 if not summary.has_all_offsets:
                     self._cleaned[key] = summary
                 continue
-            due_ms = summary.row.modified_at_ms + EMPTY_GROUP_MS
-            self._clean_until_ms = min(self._clean_until_ms, due_ms)
-            if due_ms <= now_ms:
-                await asyncio.sleep(0)
-                with suppress(GroupRefused, RequestRefused), term.open(key) as group:
-                    if group.machine.is_idle and group.row is summary.row:
-                        await self.removal.clean_up(term, group)
-                        self._cleaned[key] = summary
+            left_ms = expires_in_ms(EMPTY_GROUP_MS, now_ms - summary.row.modified_at_ms)
+            self._clean_until_ms = min(self._clean_until_ms, now_ms + left_ms)
+            if not left_ms:
+                expired[key] = key, summary
+        await reap("consumer group", expired, lambda one: self._clean_up(term, *one), at_once=1)
+
+    async def _clean_up(self, term: CoordinatorTerm, key: str, summary: GroupSummary) -> None:
+        await asyncio.sleep(0)
+        with suppress(GroupRefused), term.open(key) as group:
+            if group.machine.is_idle and group.row is summary.row:
+                await self.removal.clean_up(term, group)
+                self._cleaned[key] = summary

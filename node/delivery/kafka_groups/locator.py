@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from google.protobuf.empty_pb2 import Empty
 
 from cluster import features
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.base.background.timing import QUICK_RETRY_S, poll_until
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
@@ -19,7 +18,6 @@ from node.v1.groups_pb2 import RemoveGroupMember
 REMOVE_MEMBER = peer_method("group.remove_member", RemoveGroupMember, Empty)
 
 _FIND_S = 1.0
-_FIND_RETRY_S = 0.05
 
 
 class CoordinatorLocator:
@@ -42,12 +40,13 @@ class CoordinatorLocator:
     async def find(self) -> int:
         """Returns the coordinator's node id. It waits for an election, which is usually shorter
         than a client's pause before it asks again."""
-        deadline = Deadline(_FIND_S)
-        while not self.is_enabled or not self._router.reaches_leader(CONTROLLER_GROUP_ID):
-            if not deadline.left_s():
-                why = "has no leader" if self.is_enabled else "has nodes of an older version"
-                raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, f"the cluster {why}")
-            await asyncio.sleep(_FIND_RETRY_S)
+
+        def is_reachable() -> bool:
+            return self.is_enabled and self._router.reaches_leader(CONTROLLER_GROUP_ID)
+
+        if not await poll_until(is_reachable, QUICK_RETRY_S, Deadline(_FIND_S)):
+            why = "has no leader" if self.is_enabled else "has nodes of an older version"
+            raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, f"the cluster {why}")
         return self.known_node
 
     async def remove_member(self, key: str, member_id: str) -> None:

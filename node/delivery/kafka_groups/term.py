@@ -10,12 +10,12 @@ from functools import partial
 
 from cluster.api import Group, NotLeader
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import SLOW_RETRY_S, every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.model import ALL_GROUPS_BYTES_MAX, GroupError, GroupRefused
 from node.delivery.kafka_groups.offsets import GroupOffsets
-from node.delivery.passing_time import passing_ms
 from node.store.metadata.objects.access import ObjectStore
 
 logger = logging.getLogger(__name__)
@@ -23,7 +23,6 @@ logger = logging.getLogger(__name__)
 # Requests of a connection wait for each other, so this stays below the shortest session timeout.
 STEP_S = 5.0
 _TICK_S = 0.1
-_SAVE_RETRY_S = 1.0
 _GROUP_OVERHEAD_BYTES = 2_048
 
 
@@ -125,7 +124,7 @@ class CoordinatorTerm:
             self.wake()
 
     async def _tick(self) -> None:
-        async for elapsed_ms in passing_ms(_TICK_S):
+        async for elapsed_ms in every(_TICK_S):
             if not self._groups or not self.is_current:
                 break
             self.now_ms += elapsed_ms
@@ -146,7 +145,7 @@ class CoordinatorTerm:
             await group.save(Deadline(STEP_S))
         except (GroupRefused, RequestRefused) as refused:
             logger.info("consumer group %s is not saved yet: %s", group.key, refused)
-            await asyncio.sleep(_SAVE_RETRY_S)
+            await asyncio.sleep(SLOW_RETRY_S)
         finally:
             group.users -= 1
         self._release(group)

@@ -11,6 +11,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import RETRY_S
 from node.base.records.ingest import PRIORITY_MAX
 from node.base.rpc.call import Send
 from node.base.rpc.errors import RequestRefused
@@ -30,7 +31,6 @@ logger = logging.getLogger(__name__)
 # The consumers of a dead node cannot resume its sessions, so their messages return early.
 SESSION_TIMEOUT_MS = 10_000
 _HEARTBEAT_S = 1.0
-_RETRY_S = 0.1
 # Delivered records occupy no memory here, and a full buffer blocks the links instead.
 _WINDOW_BYTES = 1 << 50
 
@@ -179,7 +179,7 @@ class ReplicatedSources:
                 if (refused := await self._run_session(source, request, kind)) is not None:
                     why = refused
                     break
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(RETRY_S)
                 if source.is_idle:
                     break
         finally:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Any
 
-from cluster.tasks import TaskGroup, TaskGroupClosing
+from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.replicated import ReplicatedSource
 from node.delivery.push.source import (
@@ -44,24 +45,18 @@ class UngroupedConsumers:
         self.open_private = open_private
         self.members: dict[MovableSource, None] = {}
         self.has_groups = False
-        self._tasks = tasks
-        self._is_moving = False
+        self._moving = KeyedTasks(tasks, "move consumers")
         shared.on_groups = self._groups_appeared
 
     def _groups_appeared(self) -> None:
         self.has_groups = True
-        if self.members and not self._is_moving:
-            self._is_moving = True
-            with suppress(TaskGroupClosing):
-                self._tasks.start(self._move_all(), name="move consumers")
+        if self.members:
+            self._moving.start(self, self._move_all)
 
     async def _move_all(self) -> None:
-        try:
-            while some := list(islice(self.members, _MOVES_AT_ONCE)):
-                if not all(await asyncio.gather(*(member.move() for member in some))):
-                    await asyncio.sleep(_RETRY_S)
-        finally:
-            self._is_moving = False
+        while some := list(islice(self.members, _MOVES_AT_ONCE)):
+            if not all(await asyncio.gather(*(member.move() for member in some))):
+                await asyncio.sleep(_RETRY_S)
 
 
 class MovableSource:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
@@ -47,8 +46,7 @@ class _Memory:
     """Holds what a queue's leader knows beyond the log."""
 
     seen_at_ms: dict[bytes, int] = field(default_factory=dict)  # of empty reads, by consumer
-    # These exist only while they are in use, because they refer to the queue's leader.
-    proposer: StepProposer | None = None
+    # This exists only while it is in use, because it refers to the queue's leader.
     wakeups: Wakeups | None = None
 
 
@@ -58,7 +56,7 @@ class GroupOperations:
     def __init__(self, router: PartitionRouter, find: FindQueue, tasks: TaskGroup) -> None:
         self._router = router
         self._find = find
-        self._tasks = tasks
+        self._proposer = StepProposer(router, tasks, self._delivered)
         self._memories: WeakKeyDictionary[QueueLeader, _Memory] = WeakKeyDictionary()
         offer = router.offer
         self.step = offer("pending.step", pb.StepRequest, pb.StepResponse, self._step, changes=True)
@@ -97,7 +95,7 @@ class GroupOperations:
                 raise LeaderNotReady("this node does not know the subscription")
             await drop_uncovered(leader, row, request)
         for _ in range(_PLANS_MAX):
-            if not (result := await self._submit(local, leader, step)).is_postponed:
+            if not (result := await self._proposer.submit(local, leader, step)).is_postponed:
                 break
             if step.kind != _Step.KIND_READ_NEW:
                 raise LeaderNotReady("a transaction is acknowledging one of the entries")
@@ -119,27 +117,9 @@ class GroupOperations:
             return pb.StepResponse(result=result, bodies=bodies, has_more=has_more)
         return pb.StepResponse(result=result)
 
-    def _submit(
-        self, local: LocalReplica, leader: QueueLeader, step: pb.GroupStep
-    ) -> asyncio.Future[pb.StepResult]:
-        memory = self._memory(leader)
-        if memory.proposer is not None:
-            return memory.proposer.add(step)
-
-        def on_delivered(count: int) -> None:
-            if memory.wakeups is not None:
-                memory.wakeups.delivered(count)
-
-        async def run() -> None:
-            try:
-                await proposer.run()
-            finally:
-                memory.proposer = None
-
-        proposer = memory.proposer = StepProposer(self._router, local, leader, on_delivered)
-        result = proposer.add(step)
-        self._tasks.start(run(), name=f"group-steps-{local.group_id}")
-        return result
+    def _delivered(self, leader: QueueLeader, count: int) -> None:
+        if (wakeups := self._memory(leader).wakeups) is not None:
+            wakeups.delivered(count)
 
     async def _bodies(self, local: LocalReplica, request: pb.EntryColumns) -> pb.EntryBodies:
         return _read(local.store, request.offsets)

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Generic, Protocol, TypeVar
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.partition.commands import SESSIONS_MAX
 from node.store.replica.named_readers import REPORT_EVERY_S
@@ -79,8 +80,8 @@ class ConnectedConsumers(Generic[G]):
                 with suppress(RequestRefused):
                     await self._report(group, list(dict.fromkeys(n for n, _ in readers.read_at)))
                 await asyncio.sleep(_CHANGES_EVERY_S)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(REPORT_EVERY_S if readers.read_at else 0):
-                        await readers.has_grown.wait()
+                await wait_at_most(
+                    REPORT_EVERY_S if readers.read_at else 0, readers.has_grown.wait()
+                )
         finally:
             del self._groups[group]

@@ -1,7 +1,8 @@
-"""Combines the steps of one group into ChangeGroup commands. Runs on the partition leader.
+"""Batches the steps of Redis consumer groups into ChangeGroup commands, on the partition leader.
 
-One command is in flight at a time, so each window begins at the applied cursor. Steps that arrive
-meanwhile share the next command.
+A step is one operation on a group, such as a read, a claim or an acknowledgement. A command with
+reads also carries a window: the stream entries that follow the group's cursor. Each group has one
+command in flight, so the cursor is up to date when the next window is planned.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from contextlib import suppress
 from itertools import islice
 
 from cluster.api import NotLeader
+from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups.window import needs_scheduler, plan_window, stream_facts
@@ -25,91 +28,70 @@ from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.replica.local import LocalReplica
 from node.v1 import pending_pb2 as pb
 
-READ_ENTRIES_MAX = 10_000  # of one command
-STEP_ENTRIES_MAX = 2_000  # of one log entry, except for new entries, which are handled in runs
+# These limit the stream entries of one command. New entries cost less, because they are delivered
+# in runs of consecutive ids.
+READ_ENTRIES_MAX = 10_000
+STEP_ENTRIES_MAX = 2_000
 
 _Step = pb.GroupStep
-_Queued = tuple[pb.GroupStep, asyncio.Future[pb.StepResult]]
+_Queued = tuple[LocalReplica, pb.GroupStep, asyncio.Future[pb.StepResult]]
 _COMMAND_STEPS_MAX = 500
 _FEW_RUNS = 16
 _REFRESH_S = 0.25
 _CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
-_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
+_CURSOR_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
 
 
 class StepProposer:
-    """Has a queue of steps, which `run` empties. `on_delivered` gets the number of new entries."""
+    """Serves all groups that this node leads. After each command, `on_delivered` receives the
+    number of entries that it has delivered for the first time."""
 
     def __init__(
         self,
         router: PartitionRouter,
-        local: LocalReplica,
-        leader: QueueLeader,
-        on_delivered: Callable[[int], None],
+        tasks: TaskGroup,
+        on_delivered: Callable[[QueueLeader, int], None],
     ) -> None:
         self._router = router
-        self._local = local
-        self._leader = leader
         self._on_delivered = on_delivered
-        self._queued: deque[_Queued] = deque()
+        self._queued = Coalescer(tasks, "group steps", self._propose_next)
 
-    def add(self, step: pb.GroupStep) -> asyncio.Future[pb.StepResult]:
+    def submit(
+        self, local: LocalReplica, leader: QueueLeader, step: pb.GroupStep
+    ) -> asyncio.Future[pb.StepResult]:
         result: asyncio.Future[pb.StepResult] = asyncio.get_running_loop().create_future()
-        self._queued.append((step, result))
+        self._queued[leader].append((local, step, result))
         return result
 
-    async def run(self) -> None:
-        """Returns when no step is left."""
-        while batch := self._next_batch():
-            try:
-                results = await self._apply([step for step, _ in batch])
-            except Exception as error:  # The router of each caller decides whether to repeat.
-                for _, future in batch:
-                    if not future.done():
-                        future.set_exception(error)
-                continue
-            for (_, future), result in zip(batch, results, strict=True):
-                if not future.done():
-                    future.set_result(result)
-
-    def _next_batch(self) -> list[_Queued]:
-        batch: list[_Queued] = []
-        share = 0.0
-        while self._queued and len(batch) < _COMMAND_STEPS_MAX and share < 1:
-            step, future = queued = self._queued.popleft()
-            if not future.done():
-                batch.append(queued)
-                share += self._share(step)
-                if _sets_last_id(step):  # Later reads need a window at the new position.
+    async def _propose_next(self, leader: QueueLeader, queued: deque[_Queued]) -> None:
+        steps, futures, work = list[pb.GroupStep](), [], 0.0
+        while queued and len(steps) < _COMMAND_STEPS_MAX and work < 1:
+            local, step, future = queued.popleft()
+            if not future.done():  # Otherwise its caller has been cancelled.
+                steps.append(step)
+                futures.append(future)
+                work += _work_fraction(local, leader, step)
+                if _sets_last_id(step):  # Later reads need a window at the new cursor.
                     break
-        return batch
+        try:
+            results = await self._propose(local, leader, steps) if steps else ()
+        except Exception as error:  # The router of each caller decides whether to retry.
+            for future in futures:
+                if not future.done():
+                    future.set_exception(error)
+            return
+        for future, result in zip(futures, results, strict=True):
+            if not future.done():
+                future.set_result(result)
 
-    def _share(self, step: pb.GroupStep) -> float:
-        """Returns which part of the work of one log entry the step takes."""
-        group, entries = self._leader.queue.group, step.entries
-        count = step.count + len(entries.ms)
-        if step.kind == _Step.KIND_ACK and count > _FEW_RUNS and group is not None:
-            runs = islice(group.pending.runs(entries.ms, entries.seq), _FEW_RUNS)
-            if len(list(runs)) < _FEW_RUNS:  # Each run is removed as one slice.
-                return count / READ_ENTRIES_MAX
-        return count / entries_max(step, len(self._local.store.machine.queues))
-
-    async def _offsets(self, entries: pb.EntryColumns) -> list[int]:
-        """Searches the index only for the entries that are not pending."""
-        group, ids = self._leader.queue.group, list(ids_of(entries))
-        pending = filter(None, map(group.pending.get, ids)) if group is not None else ()
-        offsets = {entry.id: entry.offset for entry in pending}
-        others = [entry_id for entry_id in ids if entry_id not in offsets]
-        found = await index.offsets_of_ids(self._local.store, others)
-        offsets.update(zip(others, found, strict=True))
-        return [offsets[entry_id] for entry_id in ids]
-
-    async def _apply(self, steps: list[pb.GroupStep]) -> tuple[pb.StepResult, ...]:
-        leader, store = self._leader, self._local.store
+    async def _propose(
+        self, local: LocalReplica, leader: QueueLeader, steps: list[pb.GroupStep]
+    ) -> tuple[pb.StepResult, ...]:
+        store = local.store
         queue, reads = leader.queue, [s for s in steps if s.kind == _Step.KIND_READ_NEW]
         for step in steps:
             if step.force and step.entries.ms:
-                step.entries.offsets[:] = await self._offsets(step.entries)
+                step.entries.offsets[:] = await _offsets(local, leader, step.entries)
         if reads and needs_scheduler(leader):
             with suppress(TimeoutError):
                 async with asyncio.timeout(_REFRESH_S):
@@ -117,7 +99,8 @@ class StepProposer:
         if leader.has_ended or not store.leader_term:
             raise NotLeader("the queue has another leader")
         for step in steps:
-            self._resolve(step)
+            if _sets_last_id(step):
+                _add_position(local, step)
         change = pb.GroupChange(
             subscription_id=queue.subscription_id,
             steps=steps,
@@ -128,13 +111,13 @@ class StepProposer:
             plan_window(leader, sum(step.count for step in reads), change.window)
             change.stream.CopyFrom(stream_facts(store))
         if any(step.mode == _Step.MODE_ACKED for step in steps):
-            add_needed_offset(self._router, self._local, change)
-        if has_moved := steps[-1].kind in _MOVES:
-            self._local.moves_back()
+            add_needed_offset(self._router, local, change)
+        if has_moved := steps[-1].kind in _CURSOR_MOVES:
+            local.moves_back()
         next_row_id, delivered = queue.next_id, queue.delivered_records
         command = ChangeGroup(store.stamp(), change.SerializeToString())
         try:
-            reply = await propose(self._local, command)
+            reply = await propose(local, command)
         except RequestRefused as refused:  # The machine has no other reason to refuse.
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the group was deleted") from refused
         assert isinstance(reply, GroupChanged), f"{reply!r} to a ChangeGroup"
@@ -143,22 +126,44 @@ class StepProposer:
         elif not leader.is_idle or queue.next_id != next_row_id:
             leader.sync_from_state()
             leader.wake()
-        self._on_delivered(queue.delivered_records - delivered)
+        self._on_delivered(leader, queue.delivered_records - delivered)
         return tuple(one for one in reply.results if isinstance(one, pb.StepResult))
 
-    def _resolve(self, step: pb.GroupStep) -> None:
-        """Adds what the machine cannot look up."""
-        store = self._local.store
-        if _sets_last_id(step):
-            if not step.HasField("id"):
-                step.id.CopyFrom(id_message(index.visible_last_id(store)))
-            step.position = index.offset_after(store, id_of(step.id))
-            if step.HasField("entries_read"):
-                step.entries_read = min(step.entries_read, index.facts(store).entries_added)
+
+def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep) -> float:
+    """Returns the cost of a step, as a fraction of the work that one command may cause."""
+    group, entries = leader.queue.group, step.entries
+    count = step.count + len(entries.ms)
+    if step.kind == _Step.KIND_ACK and count > _FEW_RUNS and group is not None:
+        runs = islice(group.pending.runs(entries.ms, entries.seq), _FEW_RUNS)
+        if len(list(runs)) < _FEW_RUNS:  # Each run is removed as one slice.
+            return count / READ_ENTRIES_MAX
+    return count / entries_max(step, len(local.store.machine.queues))
+
+
+async def _offsets(local: LocalReplica, leader: QueueLeader, entries: pb.EntryColumns) -> list[int]:
+    """Returns the log offsets of stream entries. Pending ones need no search of the index."""
+    group, ids = leader.queue.group, list(ids_of(entries))
+    pending = filter(None, map(group.pending.get, ids)) if group is not None else ()
+    offsets = {entry.id: entry.offset for entry in pending}
+    others = [entry_id for entry_id in ids if entry_id not in offsets]
+    found = await index.offsets_of_ids(local.store, others)
+    offsets.update(zip(others, found, strict=True))
+    return [offsets[entry_id] for entry_id in ids]
+
+
+def _add_position(local: LocalReplica, step: pb.GroupStep) -> None:
+    """Adds the offset of the group's new cursor, since the state machine cannot read the index."""
+    store = local.store
+    if not step.HasField("id"):
+        step.id.CopyFrom(id_message(index.visible_last_id(store)))
+    step.position = index.offset_after(store, id_of(step.id))
+    if step.HasField("entries_read"):
+        step.entries_read = min(step.entries_read, index.facts(store).entries_added)
 
 
 def entries_max(step: pb.GroupStep, queues: int) -> int:
-    """Returns how many entries of such a step fit into one log entry, so that no replica stalls."""
+    """Returns how many stream entries such a step may cover without stalling the replicas."""
     if step.kind == _Step.KIND_READ_NEW and not step.HasField("min_idle_ms"):
         return READ_ENTRIES_MAX
     if step.kind == _Step.KIND_ACK_DELETE:
@@ -167,4 +172,4 @@ def entries_max(step: pb.GroupStep, queues: int) -> int:
 
 
 def _sets_last_id(step: pb.GroupStep) -> bool:
-    return step.kind in _MOVES or (step.kind == _Step.KIND_CLAIM and step.HasField("id"))
+    return step.kind in _CURSOR_MOVES or (step.kind == _Step.KIND_CLAIM and step.HasField("id"))

@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable
 from itertools import groupby
 
 from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
+from node.base.background.timing import RETRY_S
 from node.base.rpc.call import Deadline
 from node.delivery.consumer_stream import ConsumerStream
 from node.delivery.stream.feed import StreamFeed
 from quorumq.v1 import messaging_pb2 as pb
 
 COMMITS_MAX = 1_000  # A consumer with this many unanswered commits is not read further.
-_RETRY_S = 0.1
 
 
 class StreamCommits:
@@ -29,9 +30,8 @@ class StreamCommits:
     ) -> None:
         self._stream = stream
         self._feed = feed
-        self._tasks = tasks
         self._commit_one = commit_one
-        self._waiting: dict[int, deque[pb.CommitPosition]] = {}  # by partition, unanswered
+        self._waiting = Coalescer(tasks, "commit", self._commit_next)  # by partition, unanswered
         # By partition: the last one that was refused as retriable, unless a later one is stored.
         self._refused: dict[int, pb.CommitPosition] = {}
         self._unanswered = 0
@@ -43,12 +43,7 @@ class StreamCommits:
             await self._answered.wait()
         self._feed.commit_requested(commit.partition, _generation(commit), commit.position)
         self._unanswered += 1
-        waiting = self._waiting.get(commit.partition)
-        if waiting is not None:
-            waiting.append(commit)
-            return
-        self._waiting[commit.partition] = deque([commit])
-        self._tasks.start(self._commit_all(commit.partition), name=f"commit {commit.partition}")
+        self._waiting[commit.partition].append(commit)
 
     async def all_answered(self) -> None:
         while self._unanswered:
@@ -63,38 +58,35 @@ class StreamCommits:
         while last is not None and deadline.left_s():
             if not (await self._commit_one(last)).error.retriable:
                 return
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(RETRY_S)
 
-    async def _commit_all(self, partition: int) -> None:
+    async def _commit_next(self, partition: int, waiting: deque[pb.CommitPosition]) -> None:
         """Sends only the last of the waiting commits, and the one before it if that is invalid. A
         retriable error answers all of them, because trying each would take minutes."""
-        waiting = self._waiting[partition]
-        while waiting:
-            generation, same = next(groupby(waiting, _generation))
-            count = len(list(same))
-            last = waiting[count - 1]
-            result = await self._commit_one(last)
-            if result.HasField("error") and not result.error.retriable:
-                del waiting[count - 1]
-                count = 1
-            else:
-                for _ in range(count):
-                    waiting.popleft()
-            if not result.HasField("error"):
-                self._feed.committed(partition, generation, result.position)
-                self._refused.pop(partition, None)
-            elif result.error.retriable:
-                if generation is None and (owned := self._feed.owned.get(partition)):
-                    last.generation = owned.generation
-                if last.HasField("generation"):  # Or a retry could undo a later owner's commit.
-                    self._refused[partition] = last
+        generation, same = next(groupby(waiting, _generation))
+        count = len(list(same))
+        last = waiting[count - 1]
+        result = await self._commit_one(last)
+        if result.HasField("error") and not result.error.retriable:
+            del waiting[count - 1]
+            count = 1
+        else:
             for _ in range(count):
-                self._stream.send(committed=pb.Committed(result=result))
-            await self._stream.until_responses_drain()
-            self._unanswered -= count
-            self._answered.set()
-            self._answered.clear()
-        del self._waiting[partition]
+                waiting.popleft()
+        if not result.HasField("error"):
+            self._feed.committed(partition, generation, result.position)
+            self._refused.pop(partition, None)
+        elif result.error.retriable:
+            if generation is None and (owned := self._feed.owned.get(partition)):
+                last.generation = owned.generation
+            if last.HasField("generation"):  # Or a retry could undo a later owner's commit.
+                self._refused[partition] = last
+        for _ in range(count):
+            self._stream.send(committed=pb.Committed(result=result))
+        await self._stream.until_responses_drain()
+        self._unanswered -= count
+        self._answered.set()
+        self._answered.clear()
 
 
 def _generation(commit: pb.CommitPosition) -> int | None:

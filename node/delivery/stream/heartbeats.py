@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 
+from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
 from node.delivery.stream.feed import OwnedPartition
@@ -55,8 +55,7 @@ class StreamHeartbeats:
             await self._send([owned])
             return owned.partition
 
-        while True:
-            await asyncio.sleep(_INTERVAL_S)
+        async for _ in every(_INTERVAL_S):
             held = self._owned.values()
             unreached = [one for one in held if not self._router.reaches_leader(one.group_id)]
             answers = await ask_all(unreached, relay) if unreached else []

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 
 from cluster import features
 from cluster.tasks import TaskGroup
+from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused, refused_of
-from node.delivery.passing_time import passing_ms
 from node.delivery.stream.assignor import ConsumerGroup
 from node.log.partition_growth.order import GrowthOrder
 from node.partition.commands import AssignPartition, PartitionAssigned
@@ -237,7 +237,7 @@ class PartitionOwners:
     # --- timeouts --------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        async for elapsed_ms in passing_ms(_TICK_S):
+        async for elapsed_ms in every(_TICK_S):
             self._expire_owners(elapsed_ms)
             self._expire_members(elapsed_ms)
 

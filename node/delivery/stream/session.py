@@ -14,8 +14,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import suppress
+from functools import partial
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import RETRY_S, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
@@ -41,7 +44,6 @@ from quorumq.v1 import messaging_pb2 as pb
 
 _HEARTBEAT_S = 1.0
 _RECLAIM_S = 2.0  # for reclaiming partitions that have a leader; most elections take less
-_RETRY_S = 0.1  # between attempts to acquire up to 32 partitions that others still own
 _CLOSE_S_MAX = 2.0
 _PROBE_S = 0.6  # This is long enough to try two relays.
 _FAILOVER_S = 3.0  # An ordinary election should not move the assignment to another partition.
@@ -304,7 +306,7 @@ class StreamSession:
         while self._returning:
             for partition, refused in (await self._reclaim(HOLD_S)).items():
                 self._report_error(partition, refused)
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(RETRY_S)
 
     async def _reclaim(self, within_s: float) -> dict[int, RequestRefused]:
         """Returns the error of each partition whose ownership is still unknown."""
@@ -342,7 +344,7 @@ class StreamSession:
                 self._acquisitions_done.clear()
                 await ask_all(missing, self._acquire, comes_last=self._lacks_leader)
                 self._acquisitions_done.set()
-                await asyncio.sleep(_RETRY_S * max(1, len(missing) // 32))
+                await asyncio.sleep(RETRY_S * max(1, len(missing) // 32))
             else:
                 self._may_acquire.clear()
                 await self._may_acquire.wait()
@@ -406,7 +408,7 @@ class StreamSession:
         finishing = self._tasks.start(self._feed.all_committed(owned), name="finish")
         wait_s = grace_ms / 1000
         while not (await asyncio.wait([finishing], timeout=wait_s))[0]:
-            wait_s = max(wait_s, _RETRY_S)  # a grace of 0 would keep the node busy
+            wait_s = max(wait_s, RETRY_S)  # a grace of 0 would keep the node busy
             if not self._lacks_leader(owned.partition):
                 finishing.cancel()
         await self._release(owned)
@@ -428,15 +430,9 @@ class StreamSession:
             generation=owned.generation,
             stream=owned.stream,
         )
-        deadline = Deadline(HOLD_S)
-        while deadline.left_s():
-            try:
-                await self._router.ask(
-                    owned.group_id, self._owners.give_back, request, Deadline(_CLOSE_S_MAX)
-                )
-                return
-            except RequestRefused:
-                await asyncio.sleep(_RETRY_S)
+        ask = partial(self._router.ask, owned.group_id, self._owners.give_back, request)
+        with suppress(RequestRefused):
+            await retry(lambda: ask(Deadline(_CLOSE_S_MAX)), Deadline(HOLD_S), on=RequestRefused)
 
     def _report_error(self, partition: int, refused: RequestRefused) -> None:
         """Reports a retriable error once. Any other error ends the stream."""

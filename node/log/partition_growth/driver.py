@@ -16,9 +16,11 @@ from contextlib import suppress
 from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
-from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.controller.plan import assign_groups
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.leading import while_leading
+from node.base.background.timing import RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.partition_growth.subscriptions import AddedSubscriptions
@@ -32,8 +34,6 @@ from node.store.replica.local import LocalReplica
 from node.v1 import growth_pb2 as own
 
 logger = logging.getLogger(__name__)
-
-_RETRY_S = 0.1
 
 
 class GrowthDriver:
@@ -51,15 +51,12 @@ class GrowthDriver:
         self._router = router
         self._access = access
         self._subscriptions = subscriptions
-        self._tasks = tasks
-        self._finishing: set[int] = set()  # topic numbers
         self._woken = asyncio.Event()
         self._fence = router.offer(
             "partition.fence", own.FenceRequest, own.FenceResponse, self._fence_here, relays=True
         )
         router.watch_catalog(self._wake)
-        router.watch_leaders(lambda _group_id: self._wake())
-        tasks.start(self._watch(), name="growth")
+        tasks.start(while_leading(cluster.machine, self._finish_all), name="growth")
 
     async def check(self, topic: Topic, partitions: int) -> None:
         """Raises RequestRefused unless the topic could grow to this many partitions now."""
@@ -119,32 +116,23 @@ class GrowthDriver:
         if self._access.catalog.growing_topics():
             self._woken.set()
 
-    async def _watch(self) -> None:
-        while True:
-            self._woken.clear()
-            for topic in self._access.catalog.growing_topics():
-                if self._is_due_here(topic) and topic.number not in self._finishing:
-                    self._finishing.add(topic.number)
-                    self._tasks.start(self._finish(topic), name=f"grow {topic.name}")
-            await self._woken.wait()
-
-    def _is_due_here(self, topic: Topic) -> bool:
-        current = self._access.catalog.topic(topic.number)
-        leadership = self._router.leadership(CONTROLLER_GROUP_ID)
-        is_pending = current is not None and current.partition_epoch == topic.partition_epoch
-        return is_pending and leadership is not None and leadership[0] == self._router.node_id
+    async def _finish_all(self) -> None:
+        async with TaskGroup("growths") as tasks:
+            growths = KeyedTasks(tasks, "grow")
+            while True:
+                self._woken.clear()
+                for topic in self._access.catalog.growing_topics():
+                    growths.start(topic.number, self._finish, topic)
+                await self._woken.wait()
 
     async def _finish(self, topic: Topic) -> None:
+        """Makes one attempt. `_finish_all` starts another if the topic is still growing."""
         try:
-            while self._is_due_here(topic):
-                try:
-                    await self._fence_and_publish(topic)
-                except RequestRefused as refused:
-                    logger.info("adding partitions to %s is delayed: %s", topic.name, refused)
-                    await asyncio.sleep(_RETRY_S)
-        finally:
-            self._finishing.remove(topic.number)
-            self._wake()
+            await self._fence_and_publish(topic)
+        except RequestRefused as refused:
+            logger.info("adding partitions to %s is delayed: %s", topic.name, refused)
+            await asyncio.sleep(RETRY_S)
+        self._wake()
 
     async def _fence_and_publish(self, topic: Topic) -> None:
         epoch = topic.partition_epoch + 1

@@ -7,10 +7,12 @@ here is stored: the answer follows from the subscription's positions, so it also
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
 from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
 from node.partition.queues.queue import Queue
@@ -24,6 +26,7 @@ _REFRESH_S = 0.25
 _BLOCKERS_MAX = 10_000
 
 _Key = tuple[str, int]  # a subscription's id, and the partition count before a growth
+_Inquiry = tuple[Topic, TopicGrowth, Callable[[bool], None]]
 
 
 class GrowthOrder:
@@ -31,8 +34,7 @@ class GrowthOrder:
 
     def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
         self._router = router
-        self._tasks = tasks
-        self._waiting: dict[_Key, dict[Callable[[bool], None], None]] = {}
+        self._waiting = Coalescer(tasks, "growth order", self._answer_all)
         self._blockers: dict[_Key, int] = {}  # a partition that was behind at the last inquiry
         self._boundary = router.offer(
             "subscription.boundary",
@@ -56,10 +58,7 @@ class GrowthOrder:
             answer(True)
             return
         key = subscription_id, len(growth.boundary_offsets)
-        if key not in self._waiting:
-            self._waiting[key] = {}
-            self._tasks.start(self._answer_all(key, topic, growth), name="growth order")
-        self._waiting[key][answer] = None
+        self._waiting[key].append((topic, growth, answer))
 
     async def may_begin(self, local: LocalReplica, subscription_id: str) -> bool:
         answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -71,14 +70,14 @@ class GrowthOrder:
         self.inquire(local, subscription_id, answer)
         return await answered
 
-    async def _answer_all(self, key: _Key, topic: Topic, growth: TopicGrowth) -> None:
+    async def _answer_all(self, key: _Key, waiting: deque[_Inquiry]) -> None:
         """A caller never joins a running inquiry, whose answers may be older than a seek."""
-        while waiting := self._waiting[key]:
-            self._waiting[key] = {}
-            is_reached = await self._are_boundaries_reached(key, topic, growth)
-            for answer in waiting:
-                answer(is_reached)
-        del self._waiting[key]
+        topic, growth, _ = waiting[0]
+        answers = {answer: None for _, _, answer in waiting}
+        waiting.clear()
+        is_reached = await self._are_boundaries_reached(key, topic, growth)
+        for answer in answers:
+            answer(is_reached)
 
     async def _are_boundaries_reached(self, key: _Key, topic: Topic, growth: TopicGrowth) -> bool:
         deadline = Deadline(_ASK_S)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -17,8 +18,6 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 
 logger = logging.getLogger(__name__)
-
-_RETRY_S = 0.1
 
 
 class AddedSubscriptions:
@@ -84,7 +83,7 @@ class AddedSubscriptions:
                 if isinstance(answer, RequestRefused):
                     logger.info("group %d: subscriptions are not open yet: %s", group_id, answer)
                     self._leader_changed(group_id)
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(RETRY_S)
 
     async def _open_here(
         self, local: LocalReplica, _request: own.OpenAddedRequest

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import RETRY_S
 from node.base.rpc.methods import FORWARDED_PRODUCE
 from node.base.rpc.peer_channel import NodeChannels
 from node.v1 import forward_pb2 as forward
@@ -17,7 +18,6 @@ from quorumq.produce_link import OUTSTANDING_MAX, ProduceLink
 
 Answered = Callable[[wire.ProduceResponse | QuorumqError], None]
 
-_RETRY_S = 0.1  # between two attempts to connect to the same node
 # Sent to one node and not answered: also what its callers were answered for meanwhile.
 UNANSWERED_BYTES_MAX = 32 << 20
 
@@ -86,7 +86,7 @@ class Links:
     def _ended(self, node_id: int) -> None:
         link = self._links.pop(node_id, None)
         if link is not None:
-            self._not_before[node_id] = asyncio.get_running_loop().time() + _RETRY_S
+            self._not_before[node_id] = asyncio.get_running_loop().time() + RETRY_S
             self._tasks.start(link.close(), name=f"close link to node {node_id}")
 
 

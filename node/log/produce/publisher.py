@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
 from functools import partial
 
 from cluster import features
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
+from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
 from node.log.produce.batch import Budget
@@ -238,9 +238,7 @@ class Publisher:
     async def stop(self, *, within_s: float) -> None:
         """Accepts no more records, and refuses those that are still unsent after `within_s`."""
         self._is_stopping = True
-        with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                await self._budget.empty()
+        await wait_at_most(within_s, self._budget.empty())
         for batcher in list(self._batchers.values()):
             batcher.refuse_waiting(draining())
 

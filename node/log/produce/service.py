@@ -4,7 +4,6 @@ choose one, put into the partitions' queues (send_queue.py), and answered."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -13,6 +12,7 @@ from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import Engine
 from cluster.tasks import TaskGroup
+from node.base.background.timing import wait_at_most
 from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.base.records.ingest import (
@@ -295,9 +295,7 @@ class ProduceService:
         for session in self._sessions:
             session.stop_reading()
         self._is_stopping = True
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                await self._budget.empty()
+        await wait_at_most(within_s, self._budget.empty())
         self._keyed.stop(draining())
         for queue in list(self._queues.values()):
             queue.refuse_all(draining())

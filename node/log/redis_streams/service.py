@@ -11,13 +11,15 @@ import asyncio
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from cluster import features
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
+from node.base.background.timing import wait_at_most
 from node.base.records.ingest import BatchLimits
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
@@ -90,7 +92,6 @@ class EntryService:
     ) -> None:
         self._router = router
         self._random = random
-        self._tasks = tasks
         self._change = router.offer(
             "entries.change", pb.ChangeEntriesRequest, pb.EntryResult, leader.change, changes=True
         )
@@ -100,7 +101,7 @@ class EntryService:
         )
         self._first_writer = 0  # It is drawn on first use, and identifies this process.
         self._numbers = itertools.count(1)
-        self._lanes: dict[int, deque[_WaitingBatch]] = {}  # These have not been sent yet.
+        self._lanes = Coalescer(tasks, "entries", self._store_next, self._abandon)  # by group
         self._writers: dict[int, _Writers] = {}
         self._budget = Budget(bytes_max=WAITING_BYTES_MAX)
         self._is_stopping = False
@@ -143,9 +144,7 @@ class EntryService:
         return lane[-1].expect(report)
 
     def _begin_batch(self, group_id: int, limits: BatchLimits) -> deque[_WaitingBatch]:
-        if (lane := self._lanes.get(group_id)) is None:
-            lane = self._lanes[group_id] = deque()
-            self._tasks.start(self._run(group_id, lane), name="entries")
+        lane = self._lanes[group_id]
         lane.append(_WaitingBatch(EntryBatch(limits), Deadline(HOLD_S)))
         self._budget.take(0)
         return lane
@@ -183,9 +182,7 @@ class EntryService:
     async def stop(self, *, within_s: float) -> None:
         """Accepts no more entries, and lets the queued ones finish."""
         self._is_stopping = True
-        with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                await self._budget.empty()
+        await wait_at_most(within_s, self._budget.empty())
 
     @contextmanager
     def _writers_of(self, group_id: int) -> Iterator[_Writers]:
@@ -208,18 +205,10 @@ class EntryService:
         request.change.number = next(self._numbers)
         return await self._router.ask(group_id, self._change, request, deadline)
 
-    async def _run(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
-        try:
-            while lane:
-                if len(lane[0].callers) > 1:
-                    await _gather(lane)
-                await self._store(group_id, lane.popleft())
-        finally:
-            del self._lanes[group_id]
-            for waiting in lane:
-                self._finish(waiting, draining())
-
-    async def _store(self, group_id: int, waiting: _WaitingBatch) -> None:
+    async def _store_next(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
+        if len(lane[0].callers) > 1:
+            await _gather(lane)
+        waiting = lane.popleft()
         try:
             request = waiting.batch.request()
             await pause_if_large(waiting.batch.size)
@@ -231,6 +220,9 @@ class EntryService:
             self._finish(waiting, refused_of(error))
         else:
             self._finish(waiting, added_of(result))
+
+    def _abandon(self, waiting: _WaitingBatch) -> None:
+        self._finish(waiting, draining())
 
     def _finish(self, waiting: _WaitingBatch, outcomes: Sequence[Added] | RequestRefused) -> None:
         count = len(waiting.batch)

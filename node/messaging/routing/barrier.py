@@ -21,6 +21,7 @@ from cluster import features
 from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
+from node.base.background.timing import QUICK_RETRY_S, retry
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -37,7 +38,6 @@ RENEW_EVERY_S = 0.25
 # A node that has not routed for so long lets its lease end.
 IDLE_S = 300.0
 _ATTEMPT_S = 1.0
-_RETRY_S = 0.05
 
 _LEASE = peer_method("routing.lease", RoutingLeaseRequest, TopologyVersion)
 _SPREAD = peer_method("routing.spread", Empty, TopologyVersion)
@@ -99,7 +99,7 @@ class TopologyBarrier:
         with suppress(TimeoutError):
             async with asyncio.timeout(_OUTSTANDING_S):
                 ask = partial(self._ask_leader, _SPREAD, self._await_holders, Empty(), LEASE_S)
-                version = (await self._until_answered(ask)).version
+                version = (await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)).version
         self._spread_version = max(self._spread_version, version)
 
     async def _renew(self) -> NoReturn:
@@ -107,7 +107,7 @@ class TopologyBarrier:
             if self._now() - self._used_at > IDLE_S:
                 self._is_wanted.clear()
             await self._is_wanted.wait()
-            await self._until_answered(self._take_lease)
+            await retry(self._take_lease, on=PeerError, pause_s=QUICK_RETRY_S)
             self._renewed.set()
             self._renewed.clear()
             await asyncio.sleep(RENEW_EVERY_S)
@@ -116,12 +116,6 @@ class TopologyBarrier:
         asked_at, request = self._now(), RoutingLeaseRequest(node_id=self._cluster.node_id)
         await self._shows(await self._ask_leader(_LEASE, self._grant, request, _ATTEMPT_S))
         self._valid_until = asked_at + LEASE_S
-
-    async def _until_answered(self, ask: Callable[[], Awaitable[R]]) -> R:
-        while True:
-            with suppress(PeerError):
-                return await ask()
-            await asyncio.sleep(_RETRY_S)
 
     async def _ask_leader(
         self, method: PeerMethod[Q, R], here: Callable[[Q], Awaitable[R]], request: Q, wait_s: float
@@ -164,7 +158,7 @@ class TopologyBarrier:
             ask = partial(self._cluster.calls.ask, node_id, _SHOWS, committed, timeout_s=_ATTEMPT_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(ends_at[node_id]):
-                    await self._until_answered(ask)
+                    await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)
 
         await ask_all(list(ends_at), await_holder)
         return committed

@@ -12,6 +12,7 @@ from itertools import chain, islice
 from cluster import features
 from cluster.controller.commands import CatalogCommand
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import SLOW_RETRY_S, retry
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
@@ -34,7 +35,6 @@ from node.store.metadata.routing.model import (
 
 # Every node applies a command in one turn of its event loop.
 _DROPPED_AT_ONCE_MAX = 500
-_RETRY_S = 1.0
 
 
 class _AlreadySo(Exception):
@@ -157,16 +157,14 @@ class RoutingTopology:
             return r.DropBindings(numbers=numbers) if numbers else None
 
         async def delete() -> None:
-            while exists():
-                try:
-                    while make() is not None:
-                        await self._change(make, Deadline(HOLD_S))
-                    return await finish()
-                except RequestRefused:
-                    await asyncio.sleep(_RETRY_S)
+            if exists():
+                while make() is not None:
+                    await self._change(make, Deadline(HOLD_S))
+                await finish()
 
         with suppress(TaskGroupClosing):
-            task = self._tasks.start(delete(), name="delete in parts")
+            deleting = retry(delete, on=RequestRefused, pause_s=SLOW_RETRY_S)
+            task = self._tasks.start(deleting, name="delete in parts")
             await asyncio.wait([task], timeout=deadline.left_s())
             if task.done() and not task.cancelled():
                 return task.result()

@@ -12,11 +12,12 @@ from collections import Counter, deque
 from collections.abc import Collection
 from contextlib import suppress
 from operator import attrgetter
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
 from cluster.api import Cluster
-from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
+from node.base.background.leading import while_leading
+from node.base.background.timing import RETRY_S, backoff_s, wait_at_most
 from node.base.counters import NodeCounters, ScheduleGauges
 from node.base.rate_limit import TokenBucket
 from node.base.rpc.call import HOLD_S, Deadline
@@ -35,8 +36,8 @@ FINISHED_MS, FINISHED_MAX = 300_000, 10_000
 ROUNDS_PER_S, _ROUND_BYTES = 200, 8 << 10
 # A topic without a leader holds up its rounds, and must leave room for those of other topics.
 _WORKERS_MAX, _WORKERS_PER_TOPIC_MAX, _ROUNDS_PER_WORKER = 256, 16, 20
-_RETRY_S_MIN, RETRY_S_MAX = 0.1, 10.0
-# The wall clock can jump, and the leadership can move, without a change of the catalog.
+RETRY_S_MAX = 10.0
+# The wall clock can jump without a change of the catalog.
 _LOOK_S = 0.25
 # Searches for due schedules are spaced, so that they take a bounded share of the event loop.
 _PAUSE_S, _PAUSE_S_PER_SCHEDULE = 0.005, 0.000_02
@@ -46,7 +47,7 @@ _NEXT_AT, _MODIFIED_AT = attrgetter("next_at_ms"), attrgetter("row.modified_at_m
 
 class _Retry(NamedTuple):
     at: float  # in the event loop's time
-    wait_s: float
+    failures: int
 
 
 class ScheduleTimer:
@@ -76,30 +77,23 @@ class ScheduleTimer:
         self._retries: dict[int, _Retry] = {}
         self._is_stopped = False
         router.watch_catalog(self._changed.set)
-        tasks.start(self._run(), name="schedules")
+        tasks.start(while_leading(cluster.machine, self._run), name="schedules")
 
     def stop(self) -> None:
         """Starts no more rounds. The next leader repeats those that are interrupted."""
         self._is_stopped = True
         self._due = {}
 
-    @property
-    def _is_responsible(self) -> bool:
-        controller = self._cluster.host.groups.get(CONTROLLER_GROUP_ID)
-        return controller is not None and controller.is_leader and not self._is_stopped
-
-    async def _run(self) -> NoReturn:
-        while True:
-            self._changed.clear()
-            schedules = self._service.directory.all() if self._is_responsible else {}
-            wake_at = self._now() + self._search(schedules.values())
-            if not (count := self._catalog.count_objects(SCHEDULE_KIND)):
-                await self._changed.wait()
-                continue
-            await asyncio.sleep(_PAUSE_S + count * _PAUSE_S_PER_SCHEDULE)
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(wake_at):
-                    await self._changed.wait()
+    async def _run(self) -> None:
+        try:
+            while not self._is_stopped:
+                self._changed.clear()
+                wake = Deadline(self._search(self._service.directory.all().values()))
+                if count := self._catalog.count_objects(SCHEDULE_KIND):
+                    await asyncio.sleep(_PAUSE_S + count * _PAUSE_S_PER_SCHEDULE)
+                await wait_at_most(wake.left_s() if count else None, self._changed.wait())
+        finally:
+            self._search(())  # This resets the gauges and drops the queued rounds.
 
     def _search(self, schedules: Collection[Schedule]) -> float:
         """Queues the due schedules, and returns the seconds until the next search."""
@@ -175,8 +169,9 @@ class ScheduleTimer:
             self._running.remove(number)
         earlier = self._retries.pop(number, None)
         if not has_succeeded:
-            wait_s = min(RETRY_S_MAX, 2 * earlier.wait_s) if earlier else _RETRY_S_MIN
-            self._retries[number] = _Retry(self._now() + wait_s, wait_s)
+            failures = earlier.failures + 1 if earlier else 1
+            retry_at = self._now() + backoff_s(failures, RETRY_S, RETRY_S_MAX)
+            self._retries[number] = _Retry(retry_at, failures)
 
 
 def _expired(schedules: Collection[Schedule], now_ms: int) -> list[Schedule]:

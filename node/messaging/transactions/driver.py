@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from typing import NoReturn
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import RETRY_S, every
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -36,7 +37,6 @@ from quorumq.v1.errors_pb2 import REASON_NO_LEADER
 TICK_S = 0.25
 _MARKER_S = 3.0
 _PROBE_MS = 1_000  # A step is checked when it has run this long, and then at this interval.
-_RETRY_S = 0.1
 _NOT_LED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown)
 
 
@@ -56,7 +56,7 @@ class CoordinatorDriver:
         self._access = access
         self._participants = participants
         self._attempts = attempts
-        self._probed: dict[str, None] = {}
+        self._probes = KeyedTasks(tasks, "transaction probe")
         self._counters = counters
         self._tasks = tasks
         self._proposing: Counter[str] = Counter()
@@ -151,18 +151,17 @@ class CoordinatorDriver:
             remaining = [one for one, again in zip(remaining, failed, strict=True) if again]
             if not remaining:
                 return is_committed
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(RETRY_S)
         return None
 
     def _catalog_changed(self) -> None:
         if self._router.catalog.transactions_topic() is not None:
             self._exists.set()
 
-    async def _run(self) -> NoReturn:
+    async def _run(self) -> None:
         await self._exists.wait()
         bucket = 0
-        while True:
-            await asyncio.sleep(TICK_S)
+        async for _ in every(TICK_S):
             topic, bucket = self._router.catalog.transactions_topic(), (bucket + 1) % BUCKETS
             for group_id in topic.group_ids if topic else ():
                 if (local := self._router.local(group_id)) is not None:
@@ -182,26 +181,22 @@ class CoordinatorDriver:
                 check = own.CoordinatorCommand(key=key, await_outcome=own.AwaitOutcome())
                 self._tasks.start(self._attempt(local, check), name="transaction timeout")
         for key, since_ms in table.running_ms.items():
-            if now_ms - since_ms >= _PROBE_MS and key not in self._probed:
-                self._tasks.start(self._probe(local, key), name="transaction probe")
-                self._probed[key] = None
+            if now_ms - since_ms >= _PROBE_MS:
+                self._probes.start(key, self._probe, local, key)
 
     async def _probe(self, local: LocalReplica, key: str) -> None:
         transaction = local.store.machine.coordinator.row(key).transaction
         attempt = transaction.running_attempt
-        try:
-            if not attempt or await self._attempts.is_running(transaction.running_node_id, attempt):
-                await asyncio.sleep(_PROBE_MS / 1000)
-                return
-            abort = own.AbortOpenTransaction(
-                number=transaction.number,
-                running_attempt=attempt,
-                cause=REASON_NO_LEADER,
-                message=f"its step {transaction.steps} was interrupted",
-            )
-            await self._attempt(local, own.CoordinatorCommand(key=key, abort=abort))
-        finally:
-            del self._probed[key]
+        if not attempt or await self._attempts.is_running(transaction.running_node_id, attempt):
+            await asyncio.sleep(_PROBE_MS / 1000)
+            return
+        abort = own.AbortOpenTransaction(
+            number=transaction.number,
+            running_attempt=attempt,
+            cause=REASON_NO_LEADER,
+            message=f"its step {transaction.steps} was interrupted",
+        )
+        await self._attempt(local, own.CoordinatorCommand(key=key, abort=abort))
 
     def _expire(self, local: LocalReplica, bucket: int) -> None:
         table = local.store.machine.coordinator

@@ -6,11 +6,10 @@ hold back the partition's readers for ever.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from contextlib import suppress
-from typing import NoReturn
 
+from node.base.background.timing import every
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.transactions.inspection import TransactionInspector
@@ -39,10 +38,9 @@ class OrphanSweeper:
         self._inspector = inspector
         self._participants = participants
 
-    async def run(self) -> NoReturn:
+    async def run(self) -> None:
         earlier: dict[tuple[int, TransactionRef], None] = {}
-        while True:
-            await asyncio.sleep(SWEEP_EVERY_S)
+        async for _ in every(SWEEP_EVERY_S):
             present = {
                 (local.group_id, one.ref): None
                 for local in self._router.led()

@@ -16,6 +16,7 @@ from functools import partial
 
 from cluster import features
 from cluster.tasks import TaskGroup
+from node.base.background.timing import QUICK_RETRY_S, wait_at_most
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
@@ -39,7 +40,6 @@ from quorumq.v1 import transactions_pb2 as pb
 
 TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 60_000, 1_000, 3_600_000
 RUNNING_BYTES_MAX, RUNNING_STEPS_MAX = 256 << 20, 10_000  # of one node
-_RETRY_S = 0.05
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 
 
@@ -139,9 +139,7 @@ class StepRunner:
     async def stop(self, *, within_s: float) -> None:
         """Accepts no more steps, and lets the running ones finish."""
         self._is_stopping = True
-        with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                await self._budget.empty()
+        await wait_at_most(within_s, self._budget.empty())
 
     def _admit(self, work: StepWork) -> None:
         if self._is_stopping:
@@ -231,7 +229,7 @@ class StepRunner:
                 if not is_retriable or not deadline.left_s():
                     text = refused.error.message
                     raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=is_retriable) from None
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(QUICK_RETRY_S)
 
     async def _report_commit(self, report: own.CoordinatorCommand) -> None:
         """Without this report, the coordinator finds the attempt gone and asks the participant."""

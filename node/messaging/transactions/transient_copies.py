@@ -8,7 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from cluster import features
-from cluster.tasks import TaskGroup, TaskGroupClosing
+from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
 from node.messaging.queues.transient.directory import TransientTarget
@@ -21,7 +23,6 @@ from node.v1 import transactions_pb2 as own
 
 HELD_BYTES_MAX = 64 << 20
 _OVERHEAD_BYTES = 512
-_RETRY_S = 0.1
 
 
 @dataclass(slots=True)
@@ -53,11 +54,10 @@ class TransientCopies:
         self._coordinators = coordinators
         self._copies = copies
         self._prepared = prepared
-        self._tasks = tasks
         self._sent: dict[bytes, _SentCopies] = {}
-        self._watched: dict[bytes, None] = {}
+        self._watches = KeyedTasks(tasks, "transient copies")
         self._held_bytes = 0
-        prepared.on_overdue = self._start_watching
+        tasks.start(self._watch_overdue(), name="overdue copies")
 
     def check_room(self, messages: Sequence[RoutedMessage]) -> None:
         if messages and self._held_bytes and self._held_bytes + _size(messages) > HELD_BYTES_MAX:
@@ -85,7 +85,7 @@ class TransientCopies:
     def watch(self, step: own.CoordinatorCommand) -> None:
         """Releases the transaction's messages when it ends, which `step` has not seen."""
         if self._sent and (name := _name(step)) in self._sent:
-            self._start_watching(name)
+            self._watches.start(name, self._watch, name)
 
     async def release(self, step: own.CoordinatorCommand, *, is_committed: bool) -> None:
         if self._sent:
@@ -103,11 +103,10 @@ class TransientCopies:
         if self._sent.get(name) is sent:
             self._held_bytes -= self._sent.pop(name).size
 
-    def _start_watching(self, name: bytes) -> None:
-        if name not in self._watched:
-            with suppress(TaskGroupClosing):  # The node is stopping, and its queues end with it.
-                self._tasks.start(self._watch(name), name="transient copies")
-                self._watched[name] = None
+    async def _watch_overdue(self) -> None:
+        while True:
+            name = await self._prepared.overdue.get()
+            self._watches.start(name, self._watch, name)
 
     async def _watch(self, name: bytes) -> None:
         ask = own.CoordinatorCommand.FromString(name)
@@ -116,13 +115,12 @@ class TransientCopies:
                 reply = await self._coordinators.ask(ask, Deadline(HOLD_S))
             except RequestRefused as refused:
                 if refused.error.retriable:
-                    await asyncio.sleep(_RETRY_S)
+                    await asyncio.sleep(RETRY_S)
                     continue
                 reply = own.CoordinatorReply()
             is_committed = reply.transaction.state in rows.COMMITS
             await self._release(name, is_committed=is_committed)
             await self._prepared.end(name, is_committed=is_committed)
-        del self._watched[name]
 
 
 def _name(step: own.CoordinatorCommand) -> bytes:

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any
 
-from cluster.tasks import TaskGroupClosing
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.consuming import ConsumerConflict, Disposition, MessageSource
 from node.api.queues.named_queues import QueueHandle
+from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import errors
 from node.protocols.amqp import methods as m
@@ -66,7 +66,7 @@ class ChannelConsuming:
         self._held: list[tuple[TakenDeliveries, Disposition]] | None = None  # in a transaction
         self._slices: deque[tuple[TakenDeliveries, Disposition]] = deque()  # See `_settle`.
         self._slices_done = asyncio.Event()
-        self._watched: dict[ChannelConsumer, None] = {}
+        self._stall_watches = KeyedTasks(self._parts.tasks, "stall watch")
         self._is_closed = self._has_new_prefetch = False
         self._last_polled: tuple[str, MessageSource | None] = "", None
         self._head_starts = 0
@@ -363,16 +363,7 @@ class ChannelConsuming:
             is_running = self._consumers.get(consumer.tag) is consumer
             return is_running and consumer.unacknowledged >= WATCHED_FROM
 
-        async def watch() -> None:
-            try:
-                await watch_for_stall(self.channel, consumer, is_watched)
-            finally:
-                del self._watched[consumer]
-
-        if consumer not in self._watched:
-            with suppress(TaskGroupClosing):
-                self._parts.tasks.start(watch(), name="stall watch")
-                self._watched[consumer] = None
+        self._stall_watches.start(consumer, watch_for_stall, self.channel, consumer, is_watched)
 
     def _open_replies(self, method: m.BasicConsume) -> QueueHandle:
         if self._reply_consumer is not None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
 from node.api.auth import server_named
+from node.base.background.timing import backoff_s, retry
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.declarations import stripped
@@ -61,14 +62,13 @@ class TopologyMethods:
 
 async def patiently(call: Callable[[], Awaitable[T]]) -> T:
     """Repeats a call while the cluster is unavailable, because AMQP has no retriable error."""
-    loop = asyncio.get_running_loop()
-    deadline, pause_s = loop.time() + RETRY_S_MAX, _PAUSE_S_MIN
-    while True:
-        try:
-            return await call()
-        except RequestRefused as refused:
-            is_passing = refused.error.retriable or refused.reason == "OUTCOME_UNKNOWN"
-            if not is_passing or refused.reason == "NODE_DRAINING" or loop.time() >= deadline:
-                raise
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+
+    def is_passing(refused: RequestRefused) -> bool:
+        may_succeed = refused.error.retriable or refused.reason == "OUTCOME_UNKNOWN"
+        return may_succeed and refused.reason != "NODE_DRAINING"
+
+    def pause_s(_refused: RequestRefused, failures: int) -> float:
+        return backoff_s(failures, _PAUSE_S_MIN, _PAUSE_S_MAX)
+
+    deadline = Deadline(RETRY_S_MAX)
+    return await retry(call, deadline, on=RequestRefused, when=is_passing, pause_s=pause_s)

@@ -7,6 +7,7 @@ import sys
 from typing import Protocol
 
 from node.api.auth.shares import UserShares
+from node.base.background.timing import every
 from node.protocols.connection.request_pools import Requester, RequestPools
 from node.protocols.connection.reservations import BodyReservations
 from node.protocols.connection.transit_bytes import TransitBytes
@@ -60,8 +61,7 @@ class MemoryBudget:
         self.sending.hold(connection, size)  # This comes last, as it may evict the connection.
 
     async def watch(self) -> None:
-        while True:
-            await asyncio.sleep(1.0)
+        async for _ in every(1.0):
             stalled = self._large_outputs.stalled()
             for holder in [one for one in stalled if self.is_congested(one.account)]:
                 self._large_outputs.evict(holder)

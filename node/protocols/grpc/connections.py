@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NoReturn
 
 from node.api.admin.connections.calls import ClientActivity, LiveConnection, client_text
+from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.origins import GrpcCall, OriginOf
@@ -75,9 +75,8 @@ class GrpcConnections:
             known = self._known[peer] = self._registry.add(connection), connection.activity
         return known[1]
 
-    async def run(self) -> NoReturn:
-        while True:
-            await asyncio.sleep(_SWEEP_EVERY_S)
+    async def run(self) -> None:
+        async for _ in every(_SWEEP_EVERY_S):
             await self._sweep()
 
     async def _sweep(self) -> None:

@@ -8,7 +8,6 @@ itself, and gRPC listens on a Unix socket that no other process can reach.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import secrets
 import socket
@@ -18,6 +17,7 @@ from typing import cast
 from cluster.tasks import FailureReader, TaskGroup
 from cluster.tls_stream import TlsStream
 from node.api.auth.credentials import Origin
+from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.base.tls.terminator import TlsTerminator
 from node.protocols.connection.certificates import client_certificate
@@ -86,9 +86,7 @@ class ClientRelay:
     async def close(self, *, grace_s: float) -> None:
         """Lets clients read gRPC's last responses for up to `grace_s`, then closes everything."""
         self.stop_listening()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(grace_s):
-                await self._tasks.join()
+        await wait_at_most(grace_s, self._tasks.join())
         await self._tasks.cancel_and_wait()
 
     def _accept(self) -> asyncio.Protocol:

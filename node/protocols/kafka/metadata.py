@@ -15,6 +15,7 @@ from typing import Any
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
 from node.api.topics.topology import PartitionPlace, Topic
+from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.admin.topic_configs import new_configs
@@ -59,9 +60,8 @@ class MetadataRequests(KafkaModule):
         self._tasks.start(self._watch_brokers(), name="brokers")
 
     async def _watch_brokers(self) -> None:
-        while True:
+        async for _ in every(1.0, at_once=True):
             self._listed_brokers()
-            await asyncio.sleep(1.0)
 
     def _listed_brokers(self) -> list[BrokerAddress]:
         """Returns the nodes that are reachable, or were until a moment ago."""

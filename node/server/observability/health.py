@@ -7,7 +7,6 @@ its decisions and holds no drain; the other services are the same.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 
 import grpc.aio
@@ -17,6 +16,7 @@ from grpc_health.v1.health import aio as health
 
 from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.base.background.timing import wait_at_most
 from node.protocols.grpc.reflection import add_reflection
 from quorumq.v1 import (
     admin_pb2,
@@ -76,9 +76,7 @@ class Health:
                 delay_s = 0.0
                 continue
             await self._say(is_well)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_AGAIN_S):
-                    await cluster.leader_change(CONTROLLER_GROUP_ID, leader)
+            await wait_at_most(_LOOK_AGAIN_S, cluster.leader_change(CONTROLLER_GROUP_ID, leader))
 
     async def drain(self, *, delay_s: float = 0.0) -> None:
         """Reports from now on that the node is not ready.

@@ -16,12 +16,12 @@ from collections.abc import Callable
 from cluster.peer_server import HELLO_TIMEOUT_S, PENDING_HANDSHAKES_MAX
 from cluster.tasks import TaskGroup
 from cluster.worker_address import PREAMBLE_BYTES, PREAMBLE_START
+from node.base.background.timing import QUICK_RETRY_S
 from node.protocols.grpc.binding import listening_sockets
 
 logger = logging.getLogger(__name__)
 
 _BACKLOG = 4_096
-_RETRY_S = 0.05
 
 
 async def reserve(endpoint: str) -> list[socket.socket]:
@@ -65,7 +65,7 @@ class PeerPort:
                 connection, _ = listener.accept()
             except OSError as error:
                 logger.debug("a peer connection was not accepted: %s", error)
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(QUICK_RETRY_S)
                 continue
             if len(self._silent) >= PENDING_HANDSHAKES_MAX:
                 oldest = next(iter(self._silent))
@@ -100,7 +100,9 @@ async def _read_preamble(connection: socket.socket) -> int:
             return 0
         if len(start) == PREAMBLE_BYTES:
             return connection.recv(PREAMBLE_BYTES)[-1]
-        await asyncio.sleep(_RETRY_S)  # The socket stays readable while the rest is in transit.
+        await asyncio.sleep(
+            QUICK_RETRY_S
+        )  # The socket stays readable while the rest is in transit.
 
 
 async def _readable(source: socket.socket) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from prometheus_client.core import Metric
 
+from node.base.background.timing import poll_until, wait_at_most
 from node.base.config import NodeConfig
 from node.base.startup import StartupError
 from node.server.workers.channel import (
@@ -122,9 +123,7 @@ class WorkerProcess:
             self._is_asked = True
             self._reported.clear()
             self.send(MetricsRequest())
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_METRICS_TIMEOUT_S):
-                await self._reported.wait()
+        await wait_at_most(_METRICS_TIMEOUT_S, self._reported.wait())
 
     def _take(self, message: Message, on_status: Callable[[], None]) -> None:
         if isinstance(message, Status):
@@ -140,5 +139,4 @@ class WorkerProcess:
 
     async def _exited(self) -> None:
         # Container sandboxes and old kernels lack pidfd_open, and uvloop reserves SIGCHLD.
-        while self._process.poll() is None:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await poll_until(lambda: self._process.poll() is not None, 0.01)

@@ -21,6 +21,7 @@ from prometheus_client.core import Metric
 from cluster import features
 from cluster.tasks import TaskGroup
 from node.base import startup
+from node.base.background.timing import every
 from node.base.config import PROTOCOLS, ConfigError, NodeConfig
 from node.protocols.connection.descriptors import raise_open_files_limit
 from node.protocols.http.monitoring import MonitoringPort
@@ -255,8 +256,7 @@ class Supervisor:
                 slot.process.signal(signal.SIGTERM)
 
     async def _watch(self) -> None:
-        while True:
-            await asyncio.sleep(TICK_S)
+        async for _ in every(TICK_S):
             reap_orphans({process.pid for process in self._processes()})
             for worker, slot in self._slots.items():
                 if (process := slot.process) is not None and process.silent_ticks is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import socket
 
@@ -12,6 +11,7 @@ from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.tasks import TaskGroup
 from cluster.worker_address import WORKER_ID_STEP
 from node.base import startup
+from node.base.background.timing import QUICK_RETRY_S, retry
 from node.server import node as server
 from node.server.observability import logs
 from node.server.workers import scheduling
@@ -98,11 +98,8 @@ class _SupervisorLink:
     async def _refresh(self, controller: ControllerAccess) -> None:
         """Withholds the roster until the catalog is no longer that of an earlier run."""
         await controller.shows(1)
-        while not self._is_catalog_current:
-            with contextlib.suppress(ControllerUnavailable):
-                await controller.refresh()
-                self._is_catalog_current = True
-            await asyncio.sleep(_STARTING_REPORT_INTERVAL_S)
+        await retry(controller.refresh, on=ControllerUnavailable, pause_s=QUICK_RETRY_S)
+        self._is_catalog_current = True
 
     def close(self) -> None:
         asyncio.get_running_loop().remove_reader(self._peers)

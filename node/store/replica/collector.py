@@ -7,9 +7,10 @@ number of objects has grown by a quarter.
 
 from __future__ import annotations
 
-import asyncio
 import gc
 from collections.abc import Callable
+
+from node.base.background.timing import every
 
 LOOK_S = 0.1
 _REPLICAS_PER_FREEZE = 200  # collecting this many takes 5 ms
@@ -27,8 +28,7 @@ def spare() -> None:
 async def spare_replicas(opened: Callable[[], int]) -> None:
     """Calls `spare` as replicas are opened, until cancelled. `opened` returns their total."""
     spared = 0
-    while True:
+    async for _ in every(LOOK_S, at_once=True):
         if opened() - spared >= _REPLICAS_PER_FREEZE:
             spared = opened()
             spare()
-        await asyncio.sleep(LOOK_S)

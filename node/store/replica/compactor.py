@@ -12,6 +12,7 @@ from typing import Protocol
 from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.base.background.timing import every
 from node.base.records.ingest import BatchRefused
 from node.partition.commands import Compact, EndCompaction, RecordsCompacted
 from node.partition.machine import PartitionMachine
@@ -62,8 +63,7 @@ class KeyCompactor:
         self._queues_seen: dict[int, _QueueStates] = {}  # by group, when its last pass began
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(self._interval_s)
+        async for _ in every(self._interval_s):
             led, seen = self._replicas.led(), self._queues_seen
             self._queues_seen = {n: seen[n] for one in led if (n := one.group_id) in seen}
             for number, local in enumerate(led, 1):

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
+from node.base.background.timing import every
 from node.partition.commands import Command, Settings
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
@@ -86,8 +87,7 @@ class LeaderMaintenance:
         self._interval_s = interval_ms / 1000
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(self._interval_s)
+        async for _ in every(self._interval_s):
             led = self._replicas.led()
             for group_id in self._findings.keys() - {local.group_id for local in led}:
                 del self._findings[group_id]

@@ -7,13 +7,13 @@ which Raft never replays or compares. Each step is one atomic write and may be r
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
 
 from cluster.interfaces import CorruptEntry, CorruptRow, Engine, Entry, StorageError, WriteBatch
+from node.base.background.timing import QUICK_RETRY_S, every, poll_until
 from node.base.counters import NodeCounters
 from node.base.records.ingest import BatchRefused
 from node.base.records.sparse import batch_count, shrunk
@@ -32,7 +32,6 @@ logger = logging.getLogger(__name__)
 _SAVING_MIN = 0.25
 _STEP_ROWS, _STEP_RECORDS, _STEP_BYTES = 200, 5_000, 1 << 20
 _ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
-_PRESSURE_PAUSE_S = 0.05
 
 
 class CompactionSweeper:
@@ -55,8 +54,7 @@ class CompactionSweeper:
         self._pace = WorkPace(BACKGROUND_PAUSE_S)
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(self._interval_s)
+        async for _ in every(self._interval_s):
             for local in [one for one in self._replicas.all() if one.store.machine.compacted]:
                 try:
                     await self._sweep(local)
@@ -81,8 +79,7 @@ class CompactionSweeper:
         resume_offset, blocked_index = OFFSET_MAX, 0
         for offset, end in compacted.changed_ranges(mark.serial, mark.offset):
             while offset < end and not blocked_index:
-                while self._engine.pressure >= 1.0:  # noqa: ASYNC110 (the engine sends no event)
-                    await asyncio.sleep(_PRESSURE_PAUSE_S)
+                await poll_until(lambda: self._engine.pressure < 1.0, QUICK_RETRY_S)
                 if local.group.failure is not None:
                     return  # it may have been deleted, so nothing of it may be written
                 may_rewrite = self._has_room

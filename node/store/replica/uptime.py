@@ -6,12 +6,12 @@ takes that from here. Downtime, the loss of the majority and clock jumps all app
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import struct
 
 from cluster.api import Cluster, SavedTime
 from cluster.interfaces import StorageError
+from node.base.background.timing import every
 from node.store.storage import keys
 
 logger = logging.getLogger(__name__)
@@ -51,13 +51,12 @@ class Uptime:
     async def run(self) -> None:
         """Saves more often at first, so that even a node that keeps crashing gains uptime."""
         ticks = 0
-        while True:
+        async for _ in every(_TICK_MS / 1000, at_once=True):
             if self._cluster.controller.leader_node:
                 self._advance(self._time.now_ms())
             if ticks % _SAVE_TICKS == 0 or (ticks < _SAVE_TICKS and ticks.bit_count() == 1):
                 self._save()
             ticks += 1
-            await asyncio.sleep(_TICK_MS / 1000)
 
     def _advance(self, now_ms: int) -> None:
         if now_ms < self._until_ms:

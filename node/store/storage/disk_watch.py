@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import every
 from node.store.storage.set_aside import SetAsideData
 
 logger = logging.getLogger(__name__)
@@ -154,6 +155,5 @@ class DiskWatch:
 
 
 async def _poll(check: Callable[[], Awaitable[None]]) -> None:
-    while True:
+    async for _ in every(_INTERVAL_S, at_once=True):
         await check()
-        await asyncio.sleep(_INTERVAL_S)

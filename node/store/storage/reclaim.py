@@ -14,13 +14,13 @@ lets the next compaction do more.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
 from cluster.interfaces import StorageError
+from node.base.background.timing import every
 from node.base.config import default_of
 from node.store.storage import keys
 
@@ -98,8 +98,7 @@ class Reclaimer:
             del self._deleted[next(iter(self._deleted))]
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(_INTERVAL_S)
+        async for _ in every(_INTERVAL_S):
             while await self.look():
                 pass
 

@@ -9,6 +9,7 @@ from node.delivery.queue.leader.census import ConsumerCensus
 from node.delivery.queue.leader.context import QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
 from node.delivery.queue.leader.idle_mark import QueueIdleMark
+from node.delivery.unused import expires_in_ms
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.replica.store import PartitionStore
 
@@ -61,7 +62,9 @@ class QueueLifetime:
         rules, idle_ms = self._settings().rules, self._mark.idle_ms()
         if idle_ms is None or rules is None or not rules.idle_expiry_ms:
             return None
-        return min(idle_ms, rules.idle_expiry_ms - min(_CLAIM_MS, rules.idle_expiry_ms // 4))
+        period_ms = rules.idle_expiry_ms
+        grace_ms = min(_CLAIM_MS, period_ms // 4)
+        return period_ms - expires_in_ms(period_ms, idle_ms, grace_ms=grace_ms)
 
     def renew(self) -> None:
         self._idle_ms = None
@@ -118,8 +121,10 @@ class QueueLifetime:
                     self._mark_after_ms = _MARK_AFTER_MS
         if rules.auto_delete and self._census.had_consumer and not self._claimed_ms:
             return True
-        grace_ms = 0 if rules.dead_letter_exchange is None else _DEAD_LETTER_GRACE_MS
-        return 0 < (rules.idle_expiry_ms or 0) <= (self._idle_ms or 0) - grace_ms
+        if not rules.idle_expiry_ms:
+            return False
+        extra_ms = 0 if rules.dead_letter_exchange is None else _DEAD_LETTER_GRACE_MS
+        return not expires_in_ms(rules.idle_expiry_ms + extra_ms, self._idle_ms or 0)
 
 
 def is_only_partition(store: PartitionStore) -> bool:

@@ -17,9 +17,10 @@ from typing import Any, Protocol
 from cluster.api import NotLeader, RandomSource
 from cluster.interfaces import CorruptEntry, StorageError
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import SLOW_RETRY_S, every
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
-from node.delivery.passing_time import passing_ms
 from node.delivery.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
 from node.delivery.queue.leader.leader_link import LeaderLink
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -34,7 +35,6 @@ from node.v1 import consume_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.25
-_REPAIR_RETRY_S = 1.0  # while no reachable replica has an intact copy
 
 
 class LinkCall(Protocol):
@@ -58,7 +58,6 @@ class DispatcherRegistry:
         on_dead_letters: Callable[[LocalReplica, QueueLeader], None],
     ) -> None:
         self._router = router
-        self._tasks = tasks
         self.on_abandoned: Callable[[LocalReplica, QueueLeader], None] = lambda *_: None
         self.growth_order = GrowthOrder(router, tasks)
         self.budget = WorkBudget()
@@ -67,7 +66,7 @@ class DispatcherRegistry:
         )
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
-        self._repairing: dict[tuple[int, int], None] = {}  # group and entry, or 0 for derived rows
+        self._repairs = KeyedTasks(tasks, "repair")  # by group and entry, or 0 for derived rows
         tasks.start(self._tick(), name="dispatchers")
 
     def dispatcher(self, group_id: int) -> Dispatcher:
@@ -144,7 +143,7 @@ class DispatcherRegistry:
     async def _tick(self) -> None:
         """Drives the timeouts of all queues led here. This creates dispatchers for queues without
         consumers too, because their sessions must end and their dead letters must move."""
-        async for elapsed_ms in passing_ms(_TICK_S):
+        async for elapsed_ms in every(_TICK_S):
             for local in self._router.consumed():
                 if len(local.store.machine.queues):
                     dispatcher = self._dispatcher(local)
@@ -157,20 +156,13 @@ class DispatcherRegistry:
     def _start_repair(self, local: LocalReplica, error: StorageError) -> None:
         """Runs one repair at a time for each fault, although every turn reports it again."""
         damage = local.group_id, error.index if isinstance(error, CorruptEntry) else 0
-        if damage in self._repairing:
-            return
+        self._repairs.start(damage, self._repair, local, error)
 
-        async def repair() -> None:
-            try:
-                if not await self._router.repair(local, error):
-                    if (known := self._dispatchers.get(local.group_id)) is not None:
-                        known.report_damage()
-                    await asyncio.sleep(_REPAIR_RETRY_S)
-            finally:
-                del self._repairing[damage]
-            if (known := self._dispatchers.get(local.group_id)) is not None:
-                known.wake()
-
+    async def _repair(self, local: LocalReplica, error: StorageError) -> None:
         logger.warning("group %d: %s", local.group_id, error)
-        self._repairing[damage] = None
-        self._tasks.start(repair(), name=f"repair-{local.group_id}")
+        if not await self._router.repair(local, error):  # No reachable replica has an intact copy.
+            if (known := self._dispatchers.get(local.group_id)) is not None:
+                known.report_damage()
+            await asyncio.sleep(SLOW_RETRY_S)
+        if (known := self._dispatchers.get(local.group_id)) is not None:
+            known.wake()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextlib import suppress
 
 from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.registry import DispatcherRegistry
@@ -25,27 +27,21 @@ class HeartbeatRelay:
     ) -> None:
         self._router = router
         self._dispatchers = dispatchers
-        self._tasks = tasks
-        self._pending: dict[tuple[int, str], list[str]] = {}
+        self._pending = Coalescer(tasks, "heartbeats", self._send_all)
         self._operation = router.offer(
             "queue.heartbeats", pb.Heartbeats, pb.ConsumerAlive, self._record, relays=True
         )
 
     def send(self, group_id: int, subscription_id: str, session_id: str) -> None:
-        key = group_id, subscription_id
-        if key not in self._pending:
-            self._tasks.start(self._send_all(*key), name=f"heartbeats {group_id}")
-        self._pending.setdefault(key, []).append(session_id)
+        self._pending[group_id, subscription_id].append(session_id)
 
-    async def _send_all(self, group_id: int, subscription_id: str) -> None:
-        pending = self._pending[group_id, subscription_id]
-        while pending:
-            request = pb.Heartbeats(subscription_id=subscription_id, session_ids=pending)
-            pending.clear()
-            with suppress(RequestRefused):  # a new leader gives each session its full timeout
-                await self._router.ask(group_id, self._operation, request, Deadline(_ATTEMPT_S))
-            await asyncio.sleep(_PAUSE_S)
-        del self._pending[group_id, subscription_id]
+    async def _send_all(self, queue: tuple[int, str], session_ids: deque[str]) -> None:
+        group_id, subscription_id = queue
+        request = pb.Heartbeats(subscription_id=subscription_id, session_ids=session_ids)
+        session_ids.clear()
+        with suppress(RequestRefused):  # A new leader gives each session its full timeout.
+            await self._router.ask(group_id, self._operation, request, Deadline(_ATTEMPT_S))
+        await asyncio.sleep(_PAUSE_S)
 
     async def _record(self, local: LocalReplica, request: pb.Heartbeats) -> pb.ConsumerAlive:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)

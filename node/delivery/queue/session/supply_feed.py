@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
+from node.base.background.timing import QUICK_RETRY_S
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
 from node.store.metadata.partition_router import PartitionRouter
@@ -17,7 +18,6 @@ from node.v1 import consume_pb2 as pb
 _CLAIM_S = 0.25  # then records that are still reported are offered to other waiters
 _LINGER_S = 1.0  # an unused pool is kept for the next long poll
 _LOOK_S = 1.0
-_RETRY_S = 0.05
 
 
 class DemandPools:
@@ -119,7 +119,7 @@ class _SupplyFeed:
                 self.changed.clear()
                 for group_id, partition in self.partitions.items():
                     self._watch(group_id, partition, links)
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(QUICK_RETRY_S)
                 try:
                     async with asyncio.timeout(None if self.users else _LINGER_S):
                         await self.changed.wait()

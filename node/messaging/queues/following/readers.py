@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import RETRY_S, wait_at_most
 from node.base.records.compression import decompressed
 from node.base.rpc.errors import RequestRefused
 from node.log.read.request import MESSAGE_BYTES_MAX
@@ -25,7 +26,6 @@ Positions = tuple[int, ...]
 
 # A reader whose cursors are all full waits this long for one of them, and then ends.
 _FULL_S = 1.0
-_RETRY_S = 0.1
 _THROTTLED_S_MAX = 10.0
 _TURN_US = 10_000
 
@@ -153,14 +153,14 @@ class TopicReaders:
                 await self._read(reader)
                 throttled_s = 0.0
             except RequestRefused as refused:
-                throttled_s += _RETRY_S if refused.reason == "THROTTLED" else 0
+                throttled_s += RETRY_S if refused.reason == "THROTTLED" else 0
                 is_passing = refused.error.retriable or not refused.error.outcome_known
                 if not is_passing or throttled_s > _THROTTLED_S_MAX:
                     for follower in list(reader.followers):
                         self.leave(follower)
                         follower.fail(refused)
             if reader.followers:
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(RETRY_S)
 
     async def _read(self, reader: TopicReader) -> None:
         """Returns when the Read has to be opened again, or nobody follows it."""
@@ -196,9 +196,7 @@ class TopicReaders:
     async def _hand_out(self, reader: TopicReader, delivery: wire.Delivery) -> None:
         if all(follower.is_full for follower in reader.followers):
             reader.has_room.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_FULL_S):
-                    await reader.has_room.wait()
+            await wait_at_most(_FULL_S, reader.has_room.wait())
         batch = _batch_of(delivery, reader.positions[delivery.partition])
         for follower in list(reader.followers):
             if follower.is_full:

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from contextlib import suppress
+from functools import partial
 
 from cluster import features
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.unused import reap
 from node.log.produce.overflow import records_in
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -23,9 +24,6 @@ from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
-
-logger = logging.getLogger(__name__)
-
 
 _CATCH_UP_S = 1.0
 _DEAD_LETTERS_S = 2.0  # A deletion waits this long for them.
@@ -62,8 +60,7 @@ class QueueViews:
         self._dispatchers = dispatchers
         self._declarations = declarations
         self._dead_letters = dead_letters
-        self._tasks = tasks
-        self._deleting: set[str] = set()  # subscription ids
+        self._deletions = KeyedTasks(tasks, "delete queue")
         self.count = router.offer("queue.count", CountQueueRequest, pb.QueueInfo, self._count)
         self.claim = router.offer("queue.claim", CountQueueRequest, pb.QueueInfo, self._claim)
         self.release = router.offer("queue.unclaim", CountQueueRequest, pb.QueueInfo, self._release)
@@ -105,9 +102,7 @@ class QueueViews:
                 raise
             # The queue or the partition is new. AMQP has no error that a client would retry.
             raise LeaderNotReady(refused.error.message) from None
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_CATCH_UP_S):
-                await leader.catch_up()
+        await wait_at_most(_CATCH_UP_S, leader.catch_up())
         if not leader.lifetime.is_abandoned() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
         _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
@@ -164,19 +159,8 @@ class QueueViews:
         return pb.PurgeQueueResponse(purged_messages=reply.passed_records)
 
     def _delete_soon(self, local: LocalReplica, leader: QueueLeader) -> None:
-        subscription_id = leader.queue.subscription_id
-
-        async def delete() -> None:
-            try:
-                await self._delete(local, leader)
-            except (RequestRefused, NotLeader) as refused:  # The next tick tries again.
-                logger.info("the unused queue %s stays for now: %s", subscription_id, refused)
-            finally:
-                self._deleting.remove(subscription_id)
-
-        if subscription_id not in self._deleting:
-            self._deleting.add(subscription_id)
-            self._tasks.start(delete(), name=f"delete queue {subscription_id}")
+        name, delete = leader.queue.subscription_id, partial(self._delete, local)
+        self._deletions.start(name, lambda: reap("queue", {name: leader}, delete))
 
     async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
         await _route_dead_letters(leader)
@@ -202,6 +186,4 @@ def _counts(local: LocalReplica, leader: QueueLeader) -> pb.QueueInfo:
 async def _route_dead_letters(leader: QueueLeader) -> None:
     """Gives the present dead letters some time to leave, since they would go with the queue."""
     below = leader.queue.next_dead_letter
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_DEAD_LETTERS_S):
-            await leader.dead_letters.until_moved(below)
+    await wait_at_most(_DEAD_LETTERS_S, leader.dead_letters.until_moved(below))

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.coalescer import Coalescer
+from node.base.background.timing import RETRY_S
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
@@ -22,7 +24,7 @@ FORWARD = peer_method("transient.forward", pb.TransientForwardRequest, pb.Transi
 LINK_BYTES_MAX = 32 << 20
 
 _BATCH_BYTES = 512 << 10
-_ATTEMPT_S, _PAUSE_S = 1.0, 0.1
+_ATTEMPT_S = 1.0
 _SENDERS_MAX = 1_000
 
 # It gets None if the message is enqueued or its queue no longer exists.
@@ -60,12 +62,11 @@ class TransientLink:
         self._calls = cluster.calls
         self._is_gone = is_gone
         self._counters = counters
-        self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._token = new_token()
         self._sequence = 0
-        self._waiting: deque[_ForwardedCopy] = deque()
-        self._is_sending = False
+        self._waiting = Coalescer(tasks, f"transient link {node_id}", self._send_next, self._stop)
+        self._stopped = RequestRefused("OUTCOME_UNKNOWN", "the node stopped")
         self._is_answered = True  # the latest attempt
         self._attempt_ended = asyncio.Event()
 
@@ -82,7 +83,12 @@ class TransientLink:
     def submit(
         self, target: TransientTarget, data: bytes, done: Completion, transaction: bytes = b""
     ) -> None:
-        is_shared = bool(self._waiting) and data is self._waiting[-1].data
+        try:
+            waiting = self._waiting[self._node_id]
+        except TaskGroupClosing:
+            self._counters.transient_unforwarded_messages += 1
+            return done(RequestRefused("NODE_DRAINING", "the node is stopping"))
+        is_shared = bool(waiting) and data is waiting[-1].data
         size = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(data))
         copy = _ForwardedCopy(target, data, transaction, done, self._loop.time() + HOLD_S, size)
         self.used_bytes += copy.size
@@ -90,34 +96,25 @@ class TransientLink:
             text = f"too many messages are on their way to node {self._node_id}"
             limit = "transient_link_bytes", LINK_BYTES_MAX
             return self._fail(copy, RequestRefused("QUOTA", text, limit=limit))
-        if not self._is_sending:
-            try:
-                self._tasks.start(self._send_all(), name=f"transient link {self._node_id}")
-            except TaskGroupClosing:
-                return self._fail(copy, RequestRefused("NODE_DRAINING", "the node is stopping"))
-            self._is_sending = True
-        return self._waiting.append(copy)
+        return waiting.append(copy)
 
-    async def _send_all(self) -> None:
-        batch: list[_ForwardedCopy] = []
+    async def _send_next(self, _node_id: int, waiting: deque[_ForwardedCopy]) -> None:
+        batch, size = list[_ForwardedCopy](), 0
+        while waiting and (size < _BATCH_BYTES or waiting[0].data is batch[-1].data):
+            batch.append(waiting.popleft())
+            size += batch[-1].size
         try:
-            while self._waiting:
-                batch, size = [], 0
-                while self._waiting and (
-                    size < _BATCH_BYTES or self._waiting[0].data is batch[-1].data
-                ):
-                    batch.append(self._waiting.popleft())
-                    size += batch[-1].size
-                await self._send(batch)
+            await self._send(batch, waiting)
         except asyncio.CancelledError:
-            stopped = RequestRefused("OUTCOME_UNKNOWN", "the node stopped")
-            for copy in (*batch, *self._waiting):
-                self._complete(copy, stopped)
+            for copy in batch:
+                self._stop(copy)
             self._end_attempt(is_answered=False)
             raise
-        self._is_sending = False
 
-    async def _send(self, batch: list[_ForwardedCopy]) -> None:
+    def _stop(self, copy: _ForwardedCopy) -> None:
+        self._complete(copy, self._stopped)
+
+    async def _send(self, batch: list[_ForwardedCopy], waiting: deque[_ForwardedCopy]) -> None:
         request = self._request(batch)
         while True:
             try:
@@ -126,9 +123,11 @@ class TransientLink:
                 )
             except PeerError as error:
                 self._end_attempt(is_answered=False)
-                await asyncio.sleep(_PAUSE_S)
-                self._abandon((*batch, *self._waiting), error)
-                self._waiting = deque(copy for copy in self._waiting if copy.done is not None)
+                await asyncio.sleep(RETRY_S)
+                self._abandon((*batch, *waiting), error)
+                remaining = [copy for copy in waiting if copy.done is not None]
+                waiting.clear()
+                waiting.extend(remaining)
                 if all(copy.done is None for copy in batch):
                     return
             else:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 
 from cluster.api import Cluster, PeerError, peer_method
+from node.base.background.timing import retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -22,9 +24,9 @@ END = peer_method("transient.end", pb.TransientEndRequest, pb.TransientEndRespon
 
 PREPARED_BYTES_MAX = 256 << 20
 
-# The node that serves a transaction has this long to report its outcome, before `on_overdue`.
+# The node that serves a transaction has this long to report its outcome.
 _REPORT_S = 1.0
-_ATTEMPT_S, _PAUSE_S = 2.0, 0.1
+_ATTEMPT_S = 2.0
 _COPIES_PER_TURN, _BYTES_PER_TURN = 500, 4 << 20
 
 
@@ -39,16 +41,15 @@ class _PreparedTransaction:
 class PreparedCopies:
     """A queue reserves room for each copy, so it cannot refuse the copy after the commit.
 
-    A transaction is named by opaque bytes. The transaction service sets `on_overdue`, which must
-    find out the outcome and call `end`.
+    A transaction is named by opaque bytes. `overdue` receives those whose outcome was not reported
+    in time. Its reader must find out the outcome and call `end`.
     """
-
-    on_overdue: Callable[[bytes], None]
 
     def __init__(
         self, cluster: Cluster, spill: SpillStore, is_gone: Callable[[TransientTarget], bool]
     ) -> None:
         self.used_bytes = 0
+        self.overdue = asyncio.Queue[bytes]()
         self._cluster = cluster
         self._spill = spill
         self._is_gone = is_gone
@@ -62,7 +63,8 @@ class PreparedCopies:
     def add(self, transaction: bytes, queue: InMemoryQueue, data: bytes) -> RequestRefused | None:
         """Keeps a serialized record for a queue of this node, or returns why it does not fit."""
         if (prepared := self._open.get(transaction)) is None:
-            timer = asyncio.get_running_loop().call_later(_REPORT_S, self.on_overdue, transaction)
+            loop = asyncio.get_running_loop()
+            timer = loop.call_later(_REPORT_S, self.overdue.put_nowait, transaction)
             prepared = self._open[transaction] = _PreparedTransaction(timer)
         is_shared = bool(prepared.copies) and prepared.copies[-1][1] is data
         size = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(data))
@@ -125,14 +127,13 @@ class PreparedCopies:
         # The coordinator remembers a commit only until the client's next one, and a node that
         # asks after that discards its copies. The client therefore waits for this report.
         deadline = Deadline(HOLD_S if request.is_committed else 0)
-        while not all(map(self._is_gone, targets)):
-            try:
+
+        async def send() -> None:
+            if not all(map(self._is_gone, targets)):
                 await self._cluster.calls.ask(node_id, END, request, timeout_s=_ATTEMPT_S)
-            except PeerError:
-                if deadline.left_s():
-                    await asyncio.sleep(_PAUSE_S)
-                    continue
-            return
+
+        with suppress(PeerError):
+            await retry(send, deadline, on=PeerError)
 
     async def _serve_end(self, request: pb.TransientEndRequest) -> pb.TransientEndResponse:
         await self.end(request.transaction, is_committed=request.is_committed)

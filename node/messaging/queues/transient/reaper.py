@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Container
 from typing import NoReturn
 
-from cluster.api import Cluster, ControllerUnavailable
-from cluster.tasks import TaskGroup
+from cluster.api import Cluster
+from node.base.background.timing import every
+from node.delivery.unused import expires_in_ms, reap
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
 from node.store.metadata.objects.commands import DeleteObject
 from node.store.metadata.objects.model import QUEUE_KIND
@@ -46,7 +46,6 @@ class TransientReaper:
         self._close_lost = close_lost
         self._closed: dict[str, asyncio.Future[None]] = {}  # by key
         self._has_closed = asyncio.Event()
-        self._suspects: set[int] = set()
 
     def discard(self, key: str) -> None:
         """Has the object of a queue that was closed here deleted without waiting for a scan."""
@@ -62,7 +61,7 @@ class TransientReaper:
         """Returns whether the node is no member, or has been silent for too long to count."""
         cluster = self._cluster
         is_member = cluster.catalog.member(node_id) is not None
-        return not is_member or cluster.silence_ms(node_id) >= OWNER_SILENCE_MS
+        return not is_member or not expires_in_ms(OWNER_SILENCE_MS, cluster.silence_ms(node_id))
 
     async def delete_closed(self) -> NoReturn:
         while True:
@@ -75,43 +74,35 @@ class TransientReaper:
             if not self._closed:
                 self._has_closed.clear()
 
-    async def scan(self) -> NoReturn:
-        while True:
-            await asyncio.sleep(_SCAN_EVERY_S)
+    async def delete_orphans(self) -> None:
+        async for _ in every(_SCAN_EVERY_S):
             self._close_lost()
+            targets = [one for one in self._directory.all() if one.key not in self._closed]
+            await self._delete(targets, self._is_orphan)
+
+    async def delete_abandoned(self) -> None:
+        """Runs on the controller's leader."""
+        suspects: set[int] = set()
+        async for _ in every(_SCAN_EVERY_S):
             targets = self._directory.all()
-            nodes = {target.node_id for target in targets} if self._leads() else set()
-            dead = set(filter(self.is_dead, nodes))
+            dead = set(filter(self.is_dead, {target.node_id for target in targets}))
             # A leader that was cut off itself until a moment ago needs time to hear the others.
-            abandoned, self._suspects = dead & self._suspects, dead
-            for node_id in sorted(abandoned):
+            gone, suspects = dead & suspects, dead
+            for node_id in sorted(gone):
                 logger.warning("deleting the exclusive queues of node %d, which is gone", node_id)
-            await self._delete([t for t in targets if t.node_id in abandoned], self._is_abandoned)
-            orphans = [t for t in targets if self._is_orphan(t) and t.key not in self._closed]
-            await self._delete(orphans, self._is_orphan)
+            abandoned = [target for target in targets if target.node_id in gone]
+            await self._delete(abandoned, lambda target: self.is_dead(target.node_id))
 
     async def _delete(
         self, targets: list[TransientTarget], is_due: Callable[[TransientTarget], bool]
     ) -> None:
-        """Stops at the first timeout. A later scan finds what is left."""
+        async def delete(target: TransientTarget) -> None:
+            if is_due(target) and self._directory.has(target):
+                command = DeleteObject(kind=QUEUE_KIND, name=target.key, revision=target.revision)
+                await self._cluster.controller.propose(command, timeout_ms=_PROPOSAL_MS)
 
-        async def work(remaining: Iterator[TransientTarget]) -> None:
-            with suppress(ControllerUnavailable):
-                for target in filter(self._directory.has, filter(is_due, remaining)):
-                    name, revision = target.key, target.revision
-                    command = DeleteObject(kind=QUEUE_KIND, name=name, revision=revision)
-                    await self._cluster.controller.propose(command, timeout_ms=_PROPOSAL_MS)
-
-        shared = iter(targets)
-        async with TaskGroup("transient deletions") as tasks:
-            for number in range(min(_DELETIONS_AT_ONCE, len(targets))):
-                tasks.start(work(shared), name=str(number))
-
-    def _leads(self) -> bool:
-        return self._cluster.controller.leader_node == self._cluster.node_id
+        if due := {target.key: target for target in targets if is_due(target)}:
+            await reap("exclusive queue", due, delete, at_once=_DELETIONS_AT_ONCE)
 
     def _is_orphan(self, target: TransientTarget) -> bool:
         return target.node_id == self._cluster.node_id and target.token not in self._held_tokens
-
-    def _is_abandoned(self, target: TransientTarget) -> bool:
-        return self._leads() and self.is_dead(target.node_id)

@@ -9,6 +9,8 @@ from functools import partial
 from cluster import features
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup
+from node.base.background.leading import while_leading
+from node.base.background.timing import RETRY_S
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -42,7 +44,7 @@ PROBE = peer_method("transient.probe", pb.TransientProbeRequest, pb.TransientPro
 
 NODE_QUEUES_MAX = 10_000
 
-_PROBE_S, _PAUSE_S = 1.0, 0.1
+_PROBE_S = 1.0
 _REMOVAL_WAIT_S = 2.0
 # The expiry ends a mailbox whose consumer was refused.
 _MAILBOX = QueueConfig(auto_delete=True, idle_expiry_ms=30_000)
@@ -88,7 +90,8 @@ class TransientQueues:
         self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
         cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
         cluster.calls.serve(PROBE, self._serve_probe)
-        tasks.start(self._reaper.scan(), name="transient scan")
+        tasks.start(self._reaper.delete_orphans(), name="transient orphans")
+        tasks.start(while_leading(cluster.machine, self._reaper.delete_abandoned), name="reaper")
         tasks.start(self._reaper.delete_closed(), name="transient deletions")
 
     @property
@@ -168,7 +171,7 @@ class TransientQueues:
             if is_held or (is_held is None and deadline.left_s() < _PROBE_S):
                 raise QueueLocked(target.name)
             if is_held is None:
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(RETRY_S)
             else:
                 await self._objects.delete(partial(self._object_of, target), deadline)
         return None

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import SLOW_RETRY_S
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.transient.budget import MESSAGE_OVERHEAD_BYTES
@@ -31,7 +32,7 @@ CACHED_BYTES_MAX = 32 << 20
 UNWRITTEN_BYTES_HIGH = 16 << 20
 UNWRITTEN_BYTES_MAX = 128 << 20
 
-_HANGS_S, _RETRY_S = 5.0, 1.0
+_HANGS_S = 5.0
 _DELETIONS_AT_ONCE = 64
 _PASSING_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
@@ -243,7 +244,7 @@ class SpillStore:
             await self._files.write(page.number, marshal.dumps(page.entries))
         except OSError as error:
             self._stall(str(error))
-            self._retry = asyncio.get_running_loop().call_later(_RETRY_S, self._write_again)
+            self._retry = asyncio.get_running_loop().call_later(SLOW_RETRY_S, self._write_again)
             return
         self._is_stalled = False
         if self._unwritten.discard(page):
@@ -260,7 +261,7 @@ class SpillStore:
             data = await self._files.read(page.number)
         except OSError as error:
             if error.errno in _PASSING_ERRORS:
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(SLOW_RETRY_S)
                 return
             text = "exclusive queue %r has lost %d messages: %s"
             logger.warning(text, page.account.name, page.live, error)

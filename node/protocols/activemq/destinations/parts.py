@@ -13,12 +13,11 @@ from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.exchanges.publishing import PATIENCE_S
 from node.api.queues.named_queues import QueueOwner
+from node.base.background.timing import RETRY_S
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import error_of
 
 T = TypeVar("T")
-
-_RETRY_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +50,7 @@ class ClientParts:
                 is_over = loop.time() > give_up_at or self.owner.is_closed
                 if is_over or not is_passing or refused.reason == "NODE_DRAINING":
                     raise
-                await asyncio.sleep(max(_RETRY_S, refused.error.retry_after_ms / 1000))
+                await asyncio.sleep(max(RETRY_S, refused.error.retry_after_ms / 1000))
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from itertools import takewhile
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.consuming import Disposition
+from node.base.background.timing import wait_at_most
 from node.base.filters.jms_fields import EXPIRED_CAUSE
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
@@ -132,9 +133,7 @@ class Subscription:
                 delivery.clear()
                 if self.room() <= 0 or not await self._may_have_more() or self.room() <= 0:
                     return
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_DRAIN_S):
-                        await delivery.wait()
+                await wait_at_most(_DRAIN_S, delivery.wait())
 
     async def withdraw(self) -> None:
         """Follows the end of a pull that got nothing. It returns when the queues know that the

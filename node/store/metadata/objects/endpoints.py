@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import NoReturn
 
+from node.base.background.timing import poll_until
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.objects.access import ObjectStore
@@ -55,9 +56,9 @@ async def await_advertised(
     catalog: TopicTables, node_id: int, endpoints: Mapping[str, str]
 ) -> None:
     """Waits for this node's entry, but briefly, because an old cluster cannot store one."""
-    deadline = Deadline(_STARTING_S)
-    while endpoints and _update_command(catalog, node_id, endpoints, 0) and deadline.left_s():  # noqa: ASYNC110
-        await asyncio.sleep(_STARTING_CHECK_S)
+    if endpoints:
+        update = partial(_update_command, catalog, node_id, endpoints, 0)
+        await poll_until(lambda: not update(), _STARTING_CHECK_S, Deadline(_STARTING_S))
 
 
 def _update_command(
