@@ -15,8 +15,6 @@ from importlib.metadata import version
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
     HistogramMetricFamily,
     Metric,
 )
@@ -26,7 +24,8 @@ from cluster.api import Cluster
 from node.base.counters import Histogram, NodeCounters, ScheduleGauges
 from node.base.tls.terminator import TlsTerminator
 from node.protocols.http.monitoring import MonitoringPort, node_page
-from node.server.observability.replica_metrics import gauge, replica_metrics
+from node.server.observability.families import counter, gauge
+from node.server.observability.replica_metrics import replica_metrics
 from node.server.observability.tls_metrics import tls_metrics
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.replication import fragile_topics
@@ -37,7 +36,7 @@ from quorumq.v1 import errors_pb2
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """The parts that are read; `is_ready` is what /readyz says."""
+    """Holds the parts of a node that metrics are read from. `is_ready` also answers /readyz."""
 
     node_id: int  # A worker has a different id as a member of the cluster.
     cluster: Cluster
@@ -54,14 +53,14 @@ class Sources:
 
 
 class NodeCollector(Collector):
-    """`of_replicas`: what `replica_metrics` gave just now."""
+    """Collects one scrape. `of_replicas` is a fresh result of `replica_metrics`."""
 
     def __init__(self, sources: Sources, of_replicas: Iterable[Metric]) -> None:
         self._sources = sources
         self._of_replicas = of_replicas
 
     def describe(self) -> Iterable[Metric]:
-        return ()  # nothing is read before somebody asks
+        return ()  # Registering the collector must not read any metric.
 
     def collect(self) -> Iterator[Metric]:
         yield from self._node()
@@ -86,13 +85,14 @@ class NodeCollector(Collector):
 
     def _node(self) -> Iterator[Metric]:
         sources, cluster = self._sources, self._sources.cluster
-        info = GaugeMetricFamily(
-            "quorumq_node_info",
+        info = {(sources.node_id, version("quorumq-server")): 1}
+        yield gauge(
+            "node_info",
             "This node's id and version. The value is always 1.",
-            labels=["node_id", "version"],
+            info,
+            "node_id",
+            "version",
         )
-        info.add_metric([str(sources.node_id), version("quorumq-server")], 1)
-        yield info
         yield gauge(
             "ready",
             "1 while this node follows the controller's leader and is not stopping, else 0.",
@@ -112,14 +112,10 @@ class NodeCollector(Collector):
             "The same, less what the event loop waited for a processor that others used.",
             sources.counters.loop_busy_max_seconds,
         )
-        alive = GaugeMetricFamily(
-            "quorumq_peer_alive",
-            "1 while this node hears from the other node, else 0.",
-            labels=["peer_id"],
+        alive = {n: any(map(cluster.is_alive, ids)) for n, ids in _other_nodes(sources).items()}
+        yield gauge(
+            "peer_alive", "1 while this node hears from the other node, else 0.", alive, "peer_id"
         )
-        for node_id, members in _other_nodes(sources).items():
-            alive.add_metric([str(node_id)], any(map(cluster.is_alive, members)))
-        yield alive
         yield from _membership(sources)
         yield gauge(
             "clock_skew_seconds",
@@ -212,15 +208,16 @@ def _other_nodes(sources: Sources) -> dict[int, list[int]]:
 
 
 def _membership(sources: Sources) -> Iterator[Metric]:
-    foreign = GaugeMetricFamily(
-        "quorumq_peer_foreign",
+    foreign = {
+        node_id: any(one and one.has_cluster for one in map(sources.cluster.occupant, members))
+        for node_id, members in _other_nodes(sources).items()
+    }
+    yield gauge(
+        "peer_foreign",
         "1 while a node of another cluster answers at the other node's address, else 0.",
-        labels=["peer_id"],
+        foreign,
+        "peer_id",
     )
-    for node_id, members in _other_nodes(sources).items():
-        occupants = map(sources.cluster.occupant, members)
-        foreign.add_metric([str(node_id)], any(one and one.has_cluster for one in occupants))
-    yield foreign
     yield gauge(
         "fragile_topics",
         "Topics with fewer than three replicas, in a cluster of more than one node.",
@@ -229,10 +226,9 @@ def _membership(sources: Sources) -> Iterator[Metric]:
 
 
 def _requests(counters: NodeCounters) -> Iterator[Metric]:
-    for counter in fields(counters):
-        if meaning := counter.metadata.get("meaning"):
-            value = getattr(counters, counter.name)
-            yield CounterMetricFamily(f"quorumq_{counter.name}", meaning, value=value)
+    for field in fields(counters):
+        if meaning := field.metadata.get("meaning"):
+            yield counter(field.name, meaning, getattr(counters, field.name))
     yield gauge("calls", "Calls and streams that are open on this node.", counters.calls_now)
     yield gauge(
         "read_streams", "Read streams that are open on this node.", counters.read_streams_now
@@ -251,30 +247,23 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
         "Disk space that is charged to exclusive queues and reply mailboxes on this node.",
         counters.transient_spilled_bytes_now,
     )
-    errors = CounterMetricFamily(
-        "quorumq_errors", "Errors that this node answered, by their reason.", labels=["reason"]
-    )
-    for name in errors_pb2.Reason.DESCRIPTOR.values_by_name:
-        # Also those that there were none of: `increase` misses the first one of a new series.
-        reason = name.removeprefix("REASON_")
-        errors.add_metric([reason], counters.errors.get(reason, 0))
-    yield errors
-    refused = CounterMetricFamily(
-        "quorumq_refused_copies",
+    # Zero counts are included, because `increase` misses the first sample of a new series.
+    reasons = (name.removeprefix("REASON_") for name in errors_pb2.Reason.DESCRIPTOR.values_by_name)
+    errors = {reason: counters.errors.get(reason, 0) for reason in reasons}
+    yield counter("errors", "Errors that this node answered, by their reason.", errors, "reason")
+    yield counter(
+        "refused_copies",
         "Copies that exchanges on this node routed to a queue and that the queue refused.",
-        labels=["queue", "reason"],
+        counters.refused_copies,
+        "queue",
+        "reason",
     )
-    for labels, count in counters.refused_copies.items():
-        refused.add_metric(labels, count)
-    yield refused
-    aborted = CounterMetricFamily(
-        "quorumq_transactions_aborted",
+    yield counter(
+        "transactions_aborted",
         "Transactions that coordinators on this node aborted, by the reason.",
-        labels=["reason"],
+        counters.aborted_transactions,
+        "reason",
     )
-    for reason, count in counters.aborted_transactions.items():
-        aborted.add_metric([reason], count)
-    yield aborted
     yield _histogram(
         "produce_seconds",
         "Time from the arrival of a batch at its leader to the answer.",
@@ -303,14 +292,13 @@ def _schedules(gauges: ScheduleGauges) -> Iterator[Metric]:
 
 
 def _http_requests(counters: NodeCounters) -> Iterator[Metric]:
-    requests = CounterMetricFamily(
-        "quorumq_http_requests",
+    yield counter(
+        "http_requests",
         "Requests that this node answered on its HTTP port, by operation and status.",
-        labels=["operation", "status"],
+        counters.http_requests,
+        "operation",
+        "status",
     )
-    for (operation, status), count in counters.http_requests.items():
-        requests.add_metric([operation, str(status)], count)
-    yield requests
     yield _histogram(
         "http_request_seconds",
         "Time from the head of an HTTP request to the start of its response, except for pulls.",
@@ -324,28 +312,27 @@ def _http_requests(counters: NodeCounters) -> Iterator[Metric]:
 
 
 def _protocols(counters: NodeCounters) -> Iterator[Metric]:
-    connections = GaugeMetricFamily(
-        "quorumq_protocol_connections",
+    protocols = counters.protocols.items()
+    yield gauge(
+        "protocol_connections",
         "Connections that are open on a protocol listener of this node.",
-        labels=["protocol"],
+        {name: one.connections for name, one in protocols},
+        "protocol",
     )
-    requests = CounterMetricFamily(
-        "quorumq_protocol_requests",
+    yield counter(
+        "protocol_requests",
         "Requests that a protocol listener of this node answered, by operation.",
-        labels=["protocol", "operation"],
+        {(name, key): count for name, one in protocols for key, count in one.requests.items()},
+        "protocol",
+        "operation",
     )
-    errors = CounterMetricFamily(
-        "quorumq_protocol_errors",
+    yield counter(
+        "protocol_errors",
         "Requests that failed on a protocol listener of this node, by the protocol's error code.",
-        labels=["protocol", "code"],
+        {(name, key): count for name, one in protocols for key, count in one.errors.items()},
+        "protocol",
+        "code",
     )
-    for protocol, counted in counters.protocols.items():
-        connections.add_metric([protocol], counted.connections)
-        for operation, count in counted.requests.items():
-            requests.add_metric([protocol, operation], count)
-        for code, count in counted.errors.items():
-            errors.add_metric([protocol, code], count)
-    yield from (connections, requests, errors)
 
 
 def _histogram(name: str, meaning: str, histogram: Histogram) -> Metric:
@@ -366,7 +353,7 @@ class MetricsServer:
         self._port = MonitoringPort(self._page, None if tls is None else tls.accept_http)
 
     async def start(self, endpoint: str) -> None:
-        """`host:port`. Raises OSError when it cannot listen there."""
+        """Listens on `host:port`. Raises OSError."""
         await self._port.start(endpoint)
 
     async def close(self) -> None:

@@ -14,11 +14,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
 from cluster.api import Cluster, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.interfaces import CorruptRow
+from node.server.observability.families import gauge
 from node.server.observability.subscription_metrics import OTHERS, SubscriptionSums
 from node.server.observability.transaction_metrics import TransactionSums
 from node.store.metadata.catalog import TopicCatalog
@@ -35,8 +36,7 @@ Lags = tuple[int, int]  # entries of a replica: not committed, committed and not
 async def replica_metrics(
     cluster: Cluster, catalog: TopicCatalog, replicas: Iterable[LocalReplica]
 ) -> list[Metric]:
-    """What they are at about this moment. Deliveries that queues counted are added to the node's
-    counters, too."""
+    """Reads the metrics of the replicas, and adds their deliveries to the node's counters."""
     held = list(replicas)
     controller = next((g for g in cluster.groups() if g.group_id == CONTROLLER_GROUP_ID), None)
     groups, topics = _GroupSums(controller), _TopicSums(cluster, catalog)
@@ -61,8 +61,10 @@ async def replica_metrics(
 
 
 async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Metric:
-    """Of the whole cluster, whoever holds the replicas: a partition without leader is in no sum of
-    what is led. All nodes name the same topics, so that what they see can be compared."""
+    """Counts the leaderless partitions of the whole cluster, since no leader reports them.
+
+    All nodes list the same topics, so that their views can be compared.
+    """
     counts: dict[int, int] = {}
     for number, group in enumerate(catalog.groups(), start=1):
         is_leaderless = cluster.leader_of(group.group_id) is None
@@ -75,18 +77,16 @@ async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Metric:
         if topic is not None:  # else the controller's group, or deleted meanwhile
             name = topic.name if len(sums) < TOPICS_SHOWN_MAX else OTHERS
             sums[name] = sums.get(name, 0) + counts[topic_number]
-    family = GaugeMetricFamily(
-        "quorumq_topic_leaderless_partitions",
+    return gauge(
+        "topic_leaderless_partitions",
         "Partitions of the topic, on any node, of which this node knows no leader.",
-        labels=["topic"],
+        sums,
+        "topic",
     )
-    for name, count in sums.items():
-        family.add_metric([name], count)
-    return family
 
 
 class _GroupSums:
-    """Of the controller, if it has a replica here, and all groups that are added."""
+    """Sums the figures of this node's Raft groups, including the controller's."""
 
     FIGURES = (
         ("replicas", "Replicas on this node, the controller's included."),
@@ -202,30 +202,18 @@ class _TopicSums:
 
     def families(self) -> Iterator[Metric]:
         for i, (name, meaning) in enumerate(self.FIGURES):
-            family = GaugeMetricFamily(f"quorumq_{name}", meaning, labels=["topic"])
-            for topic, sums in self._sums.items():
-                family.add_metric([topic], sums[i])
-            yield family
+            yield gauge(name, meaning, {key: sums[i] for key, sums in self._sums.items()}, "topic")
 
 
 def _partitions(catalog: TopicCatalog, replicas: Sequence[LocalReplica]) -> Iterator[Metric]:
     labels = ["topic", "partition"]
-    term = GaugeMetricFamily("quorumq_partition_term", "Raft term of the partition.", labels=labels)
-    leads = GaugeMetricFamily(
-        "quorumq_partition_leader",
-        "1 while this node leads the partition, else 0.",
-        labels=labels,
+    groups = {(_name(catalog, local), local.partition): local.group for local in replicas}
+    terms = {place: group.term for place, group in groups.items()}
+    leads = {place: group.is_leader for place, group in groups.items()}
+    yield gauge("partition_term", "Raft term of the partition.", terms, *labels)
+    yield gauge(
+        "partition_leader", "1 while this node leads the partition, else 0.", leads, *labels
     )
-    for local in replicas:
-        names = [_name(catalog, local), str(local.partition)]
-        term.add_metric(names, local.group.term)
-        leads.add_metric(names, local.group.is_leader)
-    yield term
-    yield leads
-
-
-def gauge(name: str, meaning: str, value: float) -> Metric:
-    return GaugeMetricFamily(f"quorumq_{name}", meaning, value=value)
 
 
 def _add(sums: list[int], figures: Iterable[int]) -> None:
@@ -242,7 +230,7 @@ def _backlog_bytes(local: LocalReplica) -> int:
     try:
         return local.store.stored_bytes()
     except CorruptRow:
-        return 0  # until it is repaired; the other figures are told all the same
+        return 0  # A damaged row must not fail the whole scrape.
 
 
 def _lags(group: Group) -> Lags:

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
 from cluster.interfaces import CorruptRow
+from node.server.observability.families import gauge
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.objects.group_summary import monitored_subscriptions
@@ -69,19 +70,19 @@ Names = tuple[str, str]  # of the topic and the subscription
 
 
 class SubscriptionSums:
-    """Add all replicas, then ask for the `families`."""
+    """Sums the figures of each subscription over the partitions that this node leads."""
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._sums: dict[Names, list[int]] = {}
         self._consumers: dict[Names, int] = {}
-        self._oldest_ms: dict[Names, int] = {}
-        self._delay_ms: dict[Names, int] = {}
-        self._polled: dict[Names, None] = {}
+        self._oldest_s: dict[Names, float] = {}
+        self._delay_s: dict[Names, float] = {}
+        self._polled: dict[Names, int] = {}
         self._places = 0
 
     def add(self, local: LocalReplica) -> int:
-        """How many subscriptions it has looked at."""
+        """Returns how many subscriptions it has read."""
         topic = self._catalog.topic(local.topic) if local.store.leader_term else None
         rows = monitored_subscriptions(self._catalog, topic) if topic else ()
         self._places += len(rows)
@@ -89,7 +90,7 @@ class SubscriptionSums:
             return 0
         for row in rows:
             try:
-                told = progress_of(local, row.subscription_id)
+                progress = progress_of(local, row.subscription_id)
             except CorruptRow:
                 continue  # until it is repaired
             names = (topic.name, row.name)
@@ -98,13 +99,15 @@ class SubscriptionSums:
             elif row.kind is SubscriptionKind.QUEUE:
                 delay_ms = queue_settings(row.settings).delay_ms
                 if delay_ms is not None:
-                    self._delay_ms[names] = delay_ms
+                    self._delay_s[names] = delay_ms / 1000
             known = self._sums.setdefault(names, [0] * len(_SUMS))
             for i, (name, _) in enumerate(_SUMS):
-                known[i] += getattr(told, name)
-            self._oldest_ms[names] = max(self._oldest_ms.get(names, 0), told.oldest_unsettled_ms)
+                known[i] += getattr(progress, name)
+            self._oldest_s[names] = max(
+                self._oldest_s.get(names, 0), progress.oldest_unsettled_ms / 1000
+            )
             if local.is_polled(row.subscription_id):
-                self._polled[names] = None
+                self._polled[names] = 1
             count = _consumers(local, row.subscription_id)
             if not count and local.partition == 0:
                 count = len(group_members(self._catalog, topic, row)) or count
@@ -114,39 +117,24 @@ class SubscriptionSums:
 
     def families(self) -> Iterator[Metric]:
         if self._places > PLACES_MAX:
-            # Rather nothing than half of it.
+            # Incomplete sums would mislead, so none are reported.
             self._sums.clear()
             self._consumers.clear()
-            self._oldest_ms.clear()
-            self._delay_ms.clear()
+            self._oldest_s.clear()
+            self._delay_s.clear()
             self._polled.clear()
         labels = ["topic", "subscription"]
         for i, (name, meaning) in enumerate(_SUMS):
-            family = GaugeMetricFamily(f"quorumq_subscription_{name}", meaning, labels=labels)
-            for names, known in self._sums.items():
-                family.add_metric(names, known[i])
-            yield family
-        name = "quorumq_subscription_oldest_unsettled_seconds"
-        family = GaugeMetricFamily(name, _OLDEST, labels=labels)
-        for names, oldest_ms in self._oldest_ms.items():
-            family.add_metric(names, oldest_ms / 1000)
-        yield family
-        family = GaugeMetricFamily("quorumq_subscription_delay_seconds", _DELAY, labels=labels)
-        for names, delay_ms in self._delay_ms.items():
-            family.add_metric(names, delay_ms / 1000)
-        yield family
-        family = GaugeMetricFamily("quorumq_subscription_polled", _POLLED, labels=labels)
-        for names in self._polled:
-            family.add_metric(names, 1)
-        yield family
-        family = GaugeMetricFamily("quorumq_subscription_consumers", _CONSUMERS, labels=labels)
-        for names, count in self._consumers.items():
-            family.add_metric(names, count)
-        yield family
+            sums = {names: known[i] for names, known in self._sums.items()}
+            yield gauge(f"subscription_{name}", meaning, sums, *labels)
+        yield gauge("subscription_oldest_unsettled_seconds", _OLDEST, self._oldest_s, *labels)
+        yield gauge("subscription_delay_seconds", _DELAY, self._delay_s, *labels)
+        yield gauge("subscription_polled", _POLLED, self._polled, *labels)
+        yield gauge("subscription_consumers", _CONSUMERS, self._consumers, *labels)
 
 
 def _consumers(local: LocalReplica, subscription_id: str) -> int | None:
-    """None of a stream that never had any: its readers keep their positions themselves."""
+    """Returns None for a stream that has never had a consumer, only readers."""
     machine = local.store.machine
     if (queue := machine.queues.get(subscription_id)) is not None:
         return consumers_of(local, queue)

@@ -4,24 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
 from node.base.tls.terminator import TlsTerminator
-from node.server.observability.replica_metrics import gauge
+from node.server.observability.families import counter, gauge
 
 
 def tls_metrics(tls: TlsTerminator) -> Iterator[Metric]:
-    expiry = GaugeMetricFamily(
-        "quorumq_tls_expiry_timestamp_seconds",
-        "Unix time at which the node's certificate, or the first of its trusted CAs, expires.",
-        labels=["certificate"],
-    )
     material = tls.material
-    expiry.add_metric(["node"], material.certificate.not_valid_after_utc.timestamp())
-    expiry.add_metric(
-        ["ca"], min(ca.not_valid_after_utc for ca in material.authorities).timestamp()
+    ca_expiry = min(ca.not_valid_after_utc for ca in material.authorities)
+    yield gauge(
+        "tls_expiry_timestamp_seconds",
+        "Unix time at which the node's certificate, or the first of its trusted CAs, expires.",
+        {"node": material.certificate.not_valid_after_utc.timestamp(), "ca": ca_expiry.timestamp()},
+        "certificate",
     )
-    yield expiry
     yield gauge(
         "tls_trusted_cas", "Number of CA certificates that are in use.", len(material.authorities)
     )
@@ -35,8 +32,8 @@ def tls_metrics(tls: TlsTerminator) -> Iterator[Metric]:
         "Open connections that this node accepted without TLS.",
         tls.plaintext_connections,
     )
-    yield CounterMetricFamily(
-        "quorumq_tls_failures",
+    yield counter(
+        "tls_failures",
         "Accepted connections that ended with a TLS error or were refused as plaintext.",
-        value=tls.failures,
+        tls.failures,
     )

@@ -6,8 +6,9 @@ import heapq
 from collections import Counter
 from collections.abc import Iterator
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
+from node.server.observability.families import gauge
 from node.server.observability.subscription_metrics import OTHERS
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
@@ -38,32 +39,30 @@ class TransactionSums:
         return len(table.due_ms)
 
     def families(self) -> Iterator[Metric]:
-        yield GaugeMetricFamily(
-            "quorumq_open_transactions",
+        yield gauge(
+            "open_transactions",
             "Transactions of the coordinators on this node that have not ended in all partitions.",
-            value=self._open,
+            self._open,
         )
-        yield GaugeMetricFamily(
-            "quorumq_transaction_oldest_open_seconds",
+        yield gauge(
+            "transaction_oldest_open_seconds",
             "Age of the oldest open transaction of the coordinators on this node.",
-            value=self._oldest_ms / 1000,
-        )
-        withheld = GaugeMetricFamily(
-            "quorumq_topic_withheld_records",
-            "Records in or behind open transactions, in the partitions that this node leads.",
-            labels=["topic"],
-        )
-        stalled = GaugeMetricFamily(
-            "quorumq_topic_oldest_transaction_seconds",
-            "Age of the oldest transaction that holds back a partition that this node leads.",
-            labels=["topic"],
+            self._oldest_ms / 1000,
         )
         ages = self._stalled_ms
         shown = set(heapq.nlargest(STALLED_TOPICS_MAX, ages, key=ages.__getitem__))
         groups = {topic: [topic] for topic in sorted(shown)}
         if others := [topic for topic in ages if topic not in shown]:
             groups[OTHERS] = others
-        for label, topics in groups.items():
-            withheld.add_metric([label], sum(self._withheld[topic] for topic in topics))
-            stalled.add_metric([label], max(ages[topic] for topic in topics) / 1000)
-        yield from (withheld, stalled)
+        yield gauge(
+            "topic_withheld_records",
+            "Records in or behind open transactions, in the partitions that this node leads.",
+            {label: sum(self._withheld[t] for t in topics) for label, topics in groups.items()},
+            "topic",
+        )
+        yield gauge(
+            "topic_oldest_transaction_seconds",
+            "Age of the oldest transaction that holds back a partition that this node leads.",
+            {label: max(ages[t] for t in topics) / 1000 for label, topics in groups.items()},
+            "topic",
+        )
