@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from node.api.access.admission import ApiCall
 from node.api.broker import BrokerApi
+from node.api.rpc_calls import api_call
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
-from node.protocols.http.proto_json import AnyDescriptor, fill_message, snake_case, to_json
+from node.protocols.http.proto_json import AnyDescriptor, fill_message, to_json
 from quorumq.v1 import admin_pb2, routing_pb2, schedules_pb2, security_pb2, transactions_pb2
 
 # A key is both a path segment and an attribute of BrokerApi.
@@ -34,12 +33,12 @@ def unary_methods() -> Iterator[tuple[str, AnyDescriptor]]:
 
 def administration_endpoints(api: BrokerApi) -> Iterator[JsonEndpoint]:
     for group, method in unary_methods():
-        handle = partial(_call, getattr(api, group), method)
+        handle = partial(_call, api, method)
         yield JsonEndpoint("POST", f"/{group}/{method.name}", method.name, handle)
 
 
-async def _call(service: object, method: AnyDescriptor, exchange: Exchange) -> JsonReply:
-    call: ApiCall[Any, Any] = getattr(service, snake_case(method.name))
+async def _call(api: BrokerApi, method: AnyDescriptor, exchange: Exchange) -> JsonReply:
+    call = api_call(api, f"/{method.containing_service.full_name}/{method.name}")
     request = GetMessageClass(method.input_type)()
     await exchange.convert(exchange.body_bytes, partial(fill_message, request, exchange.body))
     response = await call(request, exchange.context)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import json
 import math
-import re
 from collections.abc import Callable
 from functools import cache
 from typing import Any
@@ -17,6 +16,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from node.api.rpc_calls import snake_case
 from node.base.rpc.errors import bad_request
 from node.protocols.http import json_input
 from node.protocols.http.json_input import NUMBER_MAX, UINT32_MAX, JsonObject
@@ -62,10 +62,6 @@ def double_json(value: float) -> float | str:
 
 def base64_json(value: bytes) -> str:
     return base64.b64encode(value).decode()
-
-
-def snake_case(name: str) -> str:
-    return re.sub(r"(?<=.)([A-Z])", r"_\1", name).lower()
 
 
 @cache

@@ -7,8 +7,8 @@ from typing import cast
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.api.rpc_calls import api_call
 from node.base.rpc.errors import RequestRefused
-from node.protocols.http.proto_json import snake_case
 from quorumq.admin import Admin
 from quorumq.channel import Method, Q, R
 from quorumq.connection import Connection
@@ -34,8 +34,7 @@ class _LocalConnection:
 
     async def call(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
         """Raises a QuorumqError whose cause is the RequestRefused."""
-        service, _, name = method.path.removeprefix("/quorumq.v1.").partition("Service/")
-        serve = getattr(getattr(self._api, service.lower()), snake_case(name))
+        serve = api_call(self._api, method.path)
         try:
             # Without a deadline, each call gets the broker's default time.
             return cast("R", await serve(request, replace(self._context, deadline=None)))
