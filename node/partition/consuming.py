@@ -27,11 +27,17 @@ def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
     return c.Delivered(tuple(outcomes))
 
 
+def open_queue(machine: Partition, index: int, command: c.OpenQueue) -> c.Reply:
+    position = _clamp_position(machine, command.position)
+    owner = command.exclusive_session(machine.machine_version)
+    return machine.queues.open(command.subscription_id, position, owner, index=index)
+
+
 def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:
     queue = machine.queues.get(command.subscription_id)
     if queue is None:
         return _UNKNOWN_QUEUE
-    position = clamp_position(machine, command.position)
+    position = _clamp_position(machine, command.position)
     return c.QueueSought(position, queue.seek(position))
 
 
@@ -39,7 +45,7 @@ def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
     queue = machine.queues.get(command.subscription_id)
     if queue is None:
         return _UNKNOWN_QUEUE
-    position = clamp_position(machine, command.position)
+    position = _clamp_position(machine, command.position)
     pending = queue.pending_records(machine.stable_offset)
     if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
         queue.purge_ready(position)
@@ -91,7 +97,7 @@ def mark_idle(machine: Partition, command: c.MarkIdle) -> c.Noted:
     return c.Noted()
 
 
-def clamp_position(machine: Partition, position: int) -> int:
+def _clamp_position(machine: Partition, position: int) -> int:
     return machine.live_offset(min(position, machine.stable_offset))
 
 

@@ -55,11 +55,10 @@ class PartitionMachine(Partition):
         self.coordinator.lost_majority()
 
     def _apply_other(self, index: int, command: c.Command) -> c.Outcome:
+        reply: c.Reply
         match command:
             case c.EndTransaction():
-                reply: c.Reply = transaction_steps.end_transaction(
-                    self, command.transaction, command.commit
-                )
+                reply = transaction_steps.end_transaction(self, command.transaction, command.commit)
             case c.StageInputs():
                 reply = transaction_steps.stage_inputs(self, index, command)
             case c.Coordinate():
@@ -81,9 +80,7 @@ class PartitionMachine(Partition):
             case c.DropPositions():
                 reply = consuming.drop_subscriptions(self, command.subscription_ids)
             case c.OpenQueue():
-                position = consuming.clamp_position(self, command.position)
-                owner = command.exclusive_session(self.machine_version)
-                reply = self.queues.open(command.subscription_id, position, owner, index=index)
+                reply = consuming.open_queue(self, index, command)
             case c.SeekQueue():
                 reply = consuming.seek(self, command)
             case c.PurgeQueue():
