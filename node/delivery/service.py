@@ -81,6 +81,7 @@ class ConsumeService:
         tasks: TaskGroup,
         reading: ReadService,
         disk: DiskRoom,
+        dead_letters: DeadLetterMover,
     ) -> None:
         self._router = router
         self._access = access
@@ -89,13 +90,12 @@ class ConsumeService:
         self._counters = counters
         self._random = platform.random
         self._wall_ms = wall_ms
-        self.dead_letters = DeadLetterMover(router, tasks, disk, counters)
         self.dispatchers = DispatcherRegistry(
             router=router,
             settings_of=self._settings_of,
             random=platform.random,
             tasks=tasks,
-            on_dead_letters=self.dead_letters.move,
+            on_dead_letters=dead_letters.move,
         )
         redriver = Redriver(router, access, tasks, disk, counters)
         RedriveCoordinator(router, access, redriver, tasks)

@@ -1,11 +1,6 @@
-"""A node without its disk, ports and clock: its part in the cluster (cluster/api.py), and what it
-stores and does for partitions. server.py gives it the real ones, the simulator virtual ones.
+"""Assembles a node's cluster membership, its replicas and their background work.
 
-    start: place in a cluster -> controller's replica -> partitions as the catalog says
-    stop:  refuse new work -> hand every leadership over -> end
-
-Background work, each a task of its own: opening and deleting replicas,
-maintenance of partition leaders, key compaction, room for new data.
+The disk, network and clock come from a Platform: a real one in node.py, or the simulator's.
 """
 
 from __future__ import annotations
@@ -47,7 +42,7 @@ class BrokerOptions(ClusterOptions):
 
 
 class Broker:
-    """One per node. `cluster` and `router` are what its services stand on."""
+    """Owns the replicas of one node. The services use it through `cluster` and `router`."""
 
     def __init__(
         self,
@@ -103,7 +98,8 @@ class Broker:
         )
 
     async def start(self) -> None:
-        """Returns when this node has its place in a cluster; its groups find their leaders then."""
+        """Returns when this node belongs to a cluster. Its groups elect their leaders
+        afterwards."""
         await self.cluster.start()
         self._tasks.start(self.replicas.run(), name="replicas")
         self._tasks.start(self.replicas.sweep(), name="sweep")
@@ -129,13 +125,13 @@ class Broker:
         self._tasks.start(sweeper.run(), name="compaction-sweep")
 
     async def hand_over_leaderships(self, *, within_s: float) -> None:
-        """Returns when nothing is led here that others can take, or the time is up."""
+        """Transfers every leadership that another node can take, for at most `within_s`."""
         self.counters.leaders_handed_over += await self.cluster.hand_over_leaderships(
             within_s=within_s
         )
 
     async def stop(self, *, grace_s: float) -> None:
-        """Hand leaderships over for at most `grace_s`, then end all tasks. The engine stays
+        """Transfers leaderships for at most `grace_s`, and ends all tasks. The engine stays
         open."""
         self.cluster.start_draining()
         await self.hand_over_leaderships(within_s=grace_s)

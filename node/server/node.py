@@ -99,10 +99,10 @@ from node.store.storage.spill_files import SpillFolder
 
 logger = logging.getLogger(__name__)
 
-# With these the node's data is set aside, and it begins anew.
+# After these errors the node sets its data aside and restarts empty.
 _DATA_LOST = (CorruptEntry, CorruptCheckpoint, LostDurableData)
 _SERVER_GRACE_S = 1.0
-# What clients are told of this node's configuration (GetCluster).
+# GetCluster reports these settings.
 _SHOWN_LIMITS = (
     "inflight_bytes_max",
     "connection_inflight_bytes_max",
@@ -114,7 +114,7 @@ _SHOWN_LIMITS = (
 
 
 class SystemClock:
-    """cluster.interfaces.Clock."""
+    """Implements cluster.interfaces.Clock."""
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
@@ -139,8 +139,7 @@ class Supervision(Protocol):
 
 
 class Node:
-    """`start` returns when the node serves; `stopped` ends when it must stop, with the error that
-    forces it to or None."""
+    """`start` returns when the node serves. `failure` receives the error that forces it to stop."""
 
     def __init__(self, config: NodeConfig, supervision: Supervision | None = None) -> None:
         self.config = config
@@ -214,6 +213,7 @@ class Node:
             spill_files=self._spill,
             counters=self.counters,
             options=_service_options(config, self._connections_max),
+            pace=self._turns.start,
         )
         peer_server = PeerServer(
             broker.cluster,
@@ -228,7 +228,7 @@ class Node:
         self._tasks.start(watch_loop(self.counters), name="loop watch")
         opened = collector.spare_replicas(lambda: broker.replicas.opened)
         self._tasks.start(opened, name="garbage collector")
-        # Before it has found its cluster, which may take long: a supervisor must see that it lives.
+        # Finding the cluster can take long, and liveness probes must succeed meanwhile.
         await self._show_metrics(broker, folder, watch, services)
         self._listeners.prepare(self._server_parts(broker, services), self._tls)
         self.peer_server = peer_server
@@ -342,7 +342,6 @@ class Node:
         sockets = RelayedSockets(self._relay.transport_of) if self._relay else DirectSockets(port)
         clients = GrpcConnections(services.connections, sockets, origin_of, self.clock.wall_ms)
         self._tasks.start(clients.run(), name="gRPC connections")
-        services.take_turns(self._turns)
         handlers = services.handlers(origin_of, clients.client_of)
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
         self.health.add_to(server)
@@ -403,7 +402,7 @@ class Node:
         return [] if self._sources is None else list(registry.collect())
 
     async def stop(self) -> None:
-        """Hand over, end calls, close the disk. Safe after a failure and after half a start."""
+        """Transfers leaderships, ends calls and closes the database, also after a failed start."""
         grace_s = 0.0 if self.failure.done() else self.config.grace_ms / 1000
         if self.services is not None and self.broker is not None:
             await self.health.drain(delay_s=self.config.shutdown_delay_ms / 1000 if grace_s else 0)
@@ -505,7 +504,7 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
         attach(None)
         if (change := _change_before_restart(node, error)) is None:
             break
-        del node, error  # with the engine's files, which whoever still reads them keeps locked
+        del node, error  # Any reference to the engine keeps its files locked.
         gc.unfreeze()
         gc.collect()
         with contextlib.closing(_open_folder(config, supervision)) as folder:
@@ -532,8 +531,8 @@ def _change_before_restart(
 
 
 def stopped_by(error: BaseException, config: NodeConfig) -> startup.StartupError:
-    """What a node that had to stop ends with. A supervisor starts it again after a bug, and leaves
-    it alone after a disk that failed."""
+    """Returns the error that determines the exit code. A service manager should restart the node
+    after a bug, but not after a disk failure."""
     if isinstance(error, NotAMember):
         return startup.WrongDataFolder(
             f"{config.data_dir}: {error}; to join as a new node, start with an empty folder"
@@ -546,8 +545,8 @@ def stopped_by(error: BaseException, config: NodeConfig) -> startup.StartupError
 
 
 async def _run_until(node: Node, signalled: asyncio.Event) -> BaseException | None:
-    """The failure that ended it, None for the signal."""
-    gc.collect()  # 40 ms, before anybody waits for them: also what a node before this one left
+    """Runs the node, and returns the failure that stopped it, or None after a signal."""
+    gc.collect()  # This takes 40 ms, so it runs before there are requests to delay.
     collector.spare()
     async with TaskGroup("run") as tasks:
         waiting = tasks.start(signalled.wait(), name="signal")
@@ -625,7 +624,7 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
             catch_ups_max=config.catch_ups_max,
             room_bytes_min=max(config.disk_free_bytes_min // 2, 2 * ROOM_TO_OPEN_BYTES),
         ),
-        # Room is looked for before appends have to be refused.
+        # Space is reclaimed before appends have to be refused.
         reclaim=ReclaimOptions(disk_free_bytes_min=config.disk_free_bytes_min),
         tail_budget_bytes=config.tail_budget_bytes,
         clock_skew_ms_max=config.clock_skew_ms_max,

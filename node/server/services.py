@@ -1,5 +1,9 @@
 """Wires the services of a node together behind the broker API. Both the server and the simulator
-use this part of the composition root."""
+use this part of the composition root.
+
+Each service receives its collaborators in its constructor, so it depends only on those that are
+built before it. The exception is dead-lettering; see `_build_dead_letters`.
+"""
 
 from __future__ import annotations
 
@@ -45,14 +49,20 @@ from node.base.counters import NodeCounters
 from node.base.rpc import methods as own
 from node.base.rpc.call import Deadline, Handler
 from node.base.rpc.peer_channel import NodeChannels, SharedChannels
-from node.base.work.runners import InputTurns
+from node.base.work.steps import completed
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.delivery.dead_letters.mover import DeadLetterMover
+from node.delivery.dead_letters.overflow_gate import OverflowGate
+from node.delivery.dead_letters.storing import LetterStore
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
 from node.delivery.redis_groups.service import GroupService
 from node.delivery.service import ConsumeService
+from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
+from node.log.produce.overflow import AppendGate
 from node.log.produce.producers import ProducerService
 from node.log.produce.publisher import Publisher
+from node.log.produce.send_queue import Pace
 from node.log.produce.service import ProduceLimits, ProduceService
 from node.log.produce.unary import UnaryProduce
 from node.log.read.fetch import FetchService
@@ -115,67 +125,128 @@ class Services:
         spill_files: SpillFiles,
         counters: NodeCounters,
         options: ServiceOptions,
+        pace: Pace = completed,
     ) -> None:
+        """`pace` schedules the validation of costly batches."""
         self.draining = asyncio.Event()
         self.connections = ConnectionRegistry()
+        self._cluster = cluster
+        self._router = router
+        self._disk = disk
+        self._counters = counters
+        self._options = options
+        self._random = cluster.platform.random
+        self._wall_ms = cluster.time.now_ms
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
-        self._links = Links(channels=channels, tasks=self._tasks)
-        self._channels = SharedChannels(channels)  # of readers and consumers
-        self._producing = ProduceService(
-            router=router,
-            links=self._links,
-            engine=cluster.platform.engine,
-            disk=disk,
-            counters=counters,
-            random=cluster.platform.random,
-            limits=options.produce,
-            queue_bytes_max=options.queue_bytes_max,
+        self._access = CatalogAccess(cluster.controller, router.catalog)
+        self._objects = ObjectStore(router, self._access, self._random)
+        self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
+        self._build_dead_letters()
+        self._build_consuming(channels)
+        self._build_producing(channels, pace)
+        self._build_admin()
+        self._build_messaging(spill_files)
+        self._build_access_control()
+        self.api = self._new_api()
+
+    def _build_dead_letters(self) -> None:
+        """A dead letter leaves one queue and is published to others, which is a real cycle. The two
+        lambdas close it: they refer to services that are built later."""
+        router = self._router
+        store = LetterStore(router, self._disk, lambda local, append: self._gate(local, append))
+        self._dead_letters = DeadLetterRouter(
+            router,
+            store,
+            exchanges=lambda: self._routing,
+            names_of=QueueDirectory(router.catalog).names_of,
+            tasks=self._tasks,
+            wall_ms=self._wall_ms,
+            counters=self._counters,
+            window=self._window,
         )
-        self._publisher = self._new_publisher(cluster, router, options)
+        self._mover = DeadLetterMover(
+            router, store, self._dead_letters, self._tasks, self._counters
+        )
+
+    def _build_consuming(self, channels: NodeChannels) -> None:
+        router, counters, wall_ms = self._router, self._counters, self._wall_ms
+        self._channels = SharedChannels(channels)
         self._offsets = Offsets(router)
-        wall_ms = cluster.time.now_ms
         self._reading = ReadService(
             ReadContext(router, self._offsets, self._channels, self.draining, counters, wall_ms),
-            streams_max=options.read_streams_max,
-            bytes_max=options.read_inflight_bytes_max,
+            streams_max=self._options.read_streams_max,
+            bytes_max=self._options.read_inflight_bytes_max,
         )
-        access = CatalogAccess(cluster.controller, router.catalog)
         self._consuming = ConsumeService(
             router=router,
-            access=access,
+            access=self._access,
             channels=self._channels,
             draining=self.draining,
-            platform=cluster.platform,
+            platform=self._cluster.platform,
             wall_ms=wall_ms,
             counters=counters,
             tasks=self._tasks,
             reading=self._reading,
-            disk=disk,
+            disk=self._disk,
+            dead_letters=self._mover,
         )
-        self._importer = BackupImporter(cluster, router, access, disk)
-        self._audit = AuditLog(options.security.audit_file, cluster.me.parent_id or cluster.node_id)
-        self._objects = ObjectStore(router, access, cluster.platform.random)
-        self._tasks.start(
-            advertise(self._objects, cluster.node_id, options.protocol_endpoints), name="endpoints"
+        dispatchers = self._consuming.dispatchers
+        self._gate: AppendGate = OverflowGate(dispatchers, self._dead_letters).admit
+        self._stream_groups = GroupService(
+            router, self._access, dispatchers.queue_leader, self._random, self._tasks
         )
-        admin = self._admin(cluster, router, access, disk, counters, options)
-        self._connect_queues(cluster, router, counters, admin, spill_files)
-        self._transactions = self._new_transactions(cluster, router, admin, counters)
-        self._exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
-        leader = EntryLeader(router, self._producing, cluster.platform.engine, disk, counters)
-        self._entries = EntryService(router, leader, cluster.platform.random, self._tasks)
-        self.api = self._api(cluster, router, access, disk, counters, admin, options.security)
 
-    def _connect_queues(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        counters: NodeCounters,
-        admin: AdminService,
-        spill_files: SpillFiles,
-    ) -> None:
-        """Builds named queues and exchanges, which dead-lettering joins into a cycle."""
-        tasks = self._tasks
+    def _build_producing(self, channels: NodeChannels, pace: Pace) -> None:
+        router, engine, options = self._router, self._cluster.platform.engine, self._options
+        self._links = Links(channels=channels, tasks=self._tasks)
+        self._producing = ProduceService(
+            router=router,
+            links=self._links,
+            engine=engine,
+            disk=self._disk,
+            counters=self._counters,
+            random=self._random,
+            limits=options.produce,
+            queue_bytes_max=options.queue_bytes_max,
+            gate=self._gate,
+            pace=pace,
+        )
+        self._publisher = Publisher(
+            router=router,
+            produce=self._producing,
+            producer_ids=ProducerIds(self._cluster),
+            random=self._random,
+            tasks=self._tasks,
+            window=self._window,
+            bytes_max=options.produce.node_bytes_max,
+            partition_bytes_max=options.queue_bytes_max,
+        )
+        leader = EntryLeader(router, self._producing, engine, self._disk, self._counters)
+        self._entries = EntryService(router, leader, self._random, self._tasks)
+
+    def _build_admin(self) -> None:
+        node_id, endpoints = self._cluster.node_id, self._options.protocol_endpoints
+        self._tasks.start(advertise(self._objects, node_id, endpoints), name="endpoints")
+        self._admin = AdminService(
+            self._cluster,
+            self._router,
+            self._access,
+            offsets=self._offsets,
+            find_queue=self._consuming.dispatchers.queue_leader,
+            owners=self._consuming.owners,
+            stream_groups=self._stream_groups,
+            disk=self._disk,
+            limits={**LIMITS, **self._options.limits},
+            counters=self._counters,
+            tasks=self._tasks,
+        )
+        if self._options.records_history:
+            self._tasks.start(self._admin.history.recorder.run(), name="history")
+
+    def _build_messaging(self, spill_files: SpillFiles) -> None:
+        """Builds named queues, exchanges and transactions."""
+        cluster, router, counters, tasks = self._cluster, self._router, self._counters, self._tasks
+        admin, dispatchers = self._admin, self._consuming.dispatchers
         barrier = TopologyBarrier(cluster, tasks)
         self._transient = transient = TransientQueues(
             cluster,
@@ -185,9 +256,10 @@ class Services:
             tasks,
             spread=barrier.spread,
             spill_files=spill_files,
+            dead_letters=self._dead_letters,
         )
-        self._refused_copies = refused = RefusedCopies(cluster, router.catalog, counters)
-        self._routing = RoutingCore(
+        refused = RefusedCopies(cluster, router.catalog, counters)
+        self._routing: RoutingCore = RoutingCore(
             cluster,
             router,
             publisher=self._publisher,
@@ -195,90 +267,73 @@ class Services:
             barrier=barrier,
             refused=refused,
             counters=counters,
-            budget=self._consuming.dispatchers.budget,
+            budget=dispatchers.budget,
             tasks=tasks,
         )
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
-        dead_letters = DeadLetterRouter(
-            router,
-            self._consuming.dead_letters.store,
-            self._routing,
-            names_of=declarations.directory.names_of,
-            tasks=tasks,
-            wall_ms=cluster.time.now_ms,
-            counters=counters,
-            window=self._publisher.window,
-        )
-        transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
-        views = QueueViews(router, self._consuming.dispatchers, declarations, dead_letters, tasks)
-        self._producing.gate = self._consuming.dead_letters.store.gate = views.admit
+        views = QueueViews(router, dispatchers, declarations, tasks)
+        tasks.start(dispatchers.run(on_abandoned=views.delete_abandoned), name="dispatchers")
         sources, unbound = self._consuming.sources, self._routing.topology.delete_queue
         replicated = ReplicatedServices(
             router, declarations, views, sources, barrier.spread, unbound
         )
         inspector = TransientInspector(cluster, router, transient)
         self._queues = NamedQueues(router.catalog, replicated, transient, inspector, refused)
-
-    def _new_transactions(
-        self, cluster: Cluster, router: PartitionRouter, admin: AdminService, counters: NodeCounters
-    ) -> TransactionService:
-        return TransactionService(
+        self._transactions = TransactionService(
             cluster,
             router,
             plan_topic=admin.topics.create_command,
             produce=self._producing,
             positions=self._consuming.positions,
             copies=self._routing.copies,
-            prepared=self._transient.prepared,
-            refused=self._refused_copies,
+            prepared=transient.prepared,
+            refused=refused,
             counters=counters,
-            tasks=self._tasks,
+            tasks=tasks,
         )
 
-    def _new_publisher(
-        self, cluster: Cluster, router: PartitionRouter, options: ServiceOptions
-    ) -> Publisher:
-        return Publisher(
-            router=router,
-            produce=self._producing,
-            producer_ids=ProducerIds(cluster),
-            random=cluster.platform.random,
-            tasks=self._tasks,
-            bytes_max=options.produce.node_bytes_max,
-            partition_bytes_max=options.queue_bytes_max,
+    def _build_access_control(self) -> None:
+        cluster, access, options = self._cluster, self._access, self._options.security
+        self._audit = AuditLog(options.audit_file, cluster.me.parent_id or cluster.node_id)
+        authenticator = Authenticator(access, options, wall_ms=self._wall_ms, tasks=self._tasks)
+        self._admission = admission = Admission(
+            access, options, authenticator=authenticator, audit=self._audit, counters=self._counters
         )
+        self._logins = LoginStore(cluster, authenticator.why_invalid)
+        if admission.is_enabled:
+            self._tasks.start(self._logins.review(), name="logins")
+            self._tasks.start(admission.review_tickets(), name="revocation")
+            limits = SharedLimits(
+                cluster, admission.catalog, admission.quotas, authenticator.failed_logins
+            )
+            self._tasks.start(limits.follow_workers(), name="workers of this node")
+            self._tasks.start(limits.report(), name="shared limits")
+        self._usage = NamespaceUsage(cluster, self._router)
+        self._tasks.start(self._usage.run(), name="namespace usage")
 
-    def _api(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        disk: DiskRoom,
-        counters: NodeCounters,
-        admin: AdminService,
-        options: SecurityOptions,
-    ) -> BrokerApi:
-        wall_ms = cluster.time.now_ms
-        admission, logins = self._access_control(cluster, access, counters, options)
-        usage = NamespaceUsage(cluster, router)
-        self._tasks.start(usage.run(), name="namespace usage")
+    def _new_api(self) -> BrokerApi:
+        cluster, router, access = self._cluster, self._router, self._access
+        admission, usage, counters = self._admission, self._usage, self._counters
+        exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
+        importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
         coordinator = GroupCoordinator(cluster, router, access, self._objects, self._tasks)
+        queues = QueueApi(self._queues, admission)
         return BrokerApi(
             produce=self._producing,
             unary=UnaryProduce(
                 router=router,
                 service=self._producing,
                 publisher=self._publisher,
-                random=cluster.platform.random,
+                random=self._random,
                 counters=counters,
             ),
             producers=ProducerService(cluster, router, counters),
             read=self._reading,
             consume=self._consuming,
-            admin=admin,
+            admin=self._admin,
             security=SecurityAdmin(router, access, usage),
-            backup=BackupApi(self._exporter, self._importer, self._transactions.holds, admission),
+            backup=BackupApi(exporter, importer, self._transactions.holds, admission),
             publisher=PublisherApi(self._publisher, admission, usage),
             log_writing=LogWritingApi(
                 service=self._producing,
@@ -289,127 +344,56 @@ class Services:
                 counters=counters,
             ),
             log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
-            queues=(queues := QueueApi(self._queues, admission)),
-            routing=RoutingApi(self._routing, queues, admission, usage, disk),
+            queues=queues,
+            routing=RoutingApi(self._routing, queues, admission, usage, self._disk),
             consuming=ConsumingApi(admission),
-            destinations=self._destinations(cluster, router, admin, admission),
+            destinations=self._new_destination_api(),
             groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
             stream_groups=self._stream_groups,
             transactions=self._transactions,
-            schedules=self._schedules(cluster, router, access, admission, usage, counters),
-            connections=ConnectionApi(self._connections(cluster, router, admin), admission),
+            schedules=self._new_schedule_api(),
+            connections=self._new_connection_api(),
             admission=admission,
-            logins=logins,
+            logins=self._logins,
             usage=usage,
-            wall_ms=wall_ms,
+            wall_ms=self._wall_ms,
         )
 
-    def _destinations(
-        self, cluster: Cluster, router: PartitionRouter, admin: AdminService, admission: Admission
-    ) -> DestinationApi:
+    def _new_destination_api(self) -> DestinationApi:
         return DestinationApi(
             self._queues,
             self._routing,
-            router,
-            admin,
-            TopicReaders(self._reading, router.catalog, cluster.time.now_ms, self._tasks),
-            admission,
-            dead_letters=self._consuming.dead_letters.exchanges,
-            on_change=cluster.on_change,
+            self._router,
+            self._admin,
+            TopicReaders(self._reading, self._router.catalog, self._wall_ms, self._tasks),
+            self._admission,
+            dead_letters=self._dead_letters,
+            on_change=self._cluster.on_change,
         )
 
-    def _schedules(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        admission: Admission,
-        usage: NamespaceUsage,
-        counters: NodeCounters,
-    ) -> ScheduleApi:
-        wall_ms, admit = cluster.time.now_ms, partial(admit_occurrences, admission, usage)
-        service = ScheduleService(
-            router, self._objects, self._transactions, cluster.platform.random, wall_ms
-        )
+    def _new_schedule_api(self) -> ScheduleApi:
+        router, transactions = self._router, self._transactions
+        counters, wall_ms = self._counters, self._wall_ms
+        admit = partial(admit_occurrences, self._admission, self._usage)
+        service = ScheduleService(router, self._objects, transactions, self._random, wall_ms)
         rounds = RoundRunner(
-            service, access, self._transactions, admit=admit, wall_ms=wall_ms, counters=counters
+            service, self._access, transactions, admit=admit, wall_ms=wall_ms, counters=counters
         )
-        self._timer = ScheduleTimer(cluster, router, service, rounds, counters, self._tasks)
-        return ScheduleApi(service, admission, usage)
+        self._timer = ScheduleTimer(self._cluster, router, service, rounds, counters, self._tasks)
+        return ScheduleApi(service, self._admission, self._usage)
 
-    def _access_control(
-        self,
-        cluster: Cluster,
-        access: CatalogAccess,
-        counters: NodeCounters,
-        options: SecurityOptions,
-    ) -> tuple[Admission, LoginStore]:
-        wall_ms = cluster.time.now_ms
-        authenticator = Authenticator(access, options, wall_ms=wall_ms, tasks=self._tasks)
-        admission = Admission(
-            access, options, authenticator=authenticator, audit=self._audit, counters=counters
-        )
-        logins = LoginStore(cluster, authenticator.why_invalid)
-        if admission.is_enabled:
-            self._start_access_control(cluster, admission, authenticator, logins)
-        return admission, logins
-
-    def _start_access_control(
-        self,
-        cluster: Cluster,
-        admission: Admission,
-        authenticator: Authenticator,
-        logins: LoginStore,
-    ) -> None:
-        self._tasks.start(logins.review(), name="logins")
-        self._tasks.start(admission.review_tickets(), name="revocation")
-        limits = SharedLimits(
-            cluster, admission.catalog, admission.quotas, authenticator.failed_logins
-        )
-        self._tasks.start(limits.follow_workers(), name="workers of this node")
-        self._tasks.start(limits.report(), name="shared limits")
-
-    def _connections(
-        self, cluster: Cluster, router: PartitionRouter, admin: AdminService
-    ) -> AdminConnections:
+    def _new_connection_api(self) -> ConnectionApi:
+        cluster, router, consumers = self._cluster, self._router, self._admin.consumers
         local = LocalConnections(
             router,
             self.connections,
-            Holdings(router, admin.consumers.views, admin.consumers.groups),
+            Holdings(router, consumers.views, consumers.groups),
             queue_name=QueueDirectory(router.catalog).name_of,
             started_at_ms=cluster.platform.clock.wall_ms(),
             tasks=self._tasks,
         )
-        return AdminConnections(cluster, router.catalog, local)
-
-    def _admin(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        disk: DiskRoom,
-        counters: NodeCounters,
-        options: ServiceOptions,
-    ) -> AdminService:
-        find_queue, random = self._consuming.dispatchers.queue_leader, cluster.platform.random
-        self._stream_groups = GroupService(router, access, find_queue, random, self._tasks)
-        admin = AdminService(
-            cluster,
-            router,
-            access,
-            offsets=self._offsets,
-            find_queue=find_queue,
-            owners=self._consuming.owners,
-            stream_groups=self._stream_groups,
-            disk=disk,
-            limits={**LIMITS, **options.limits},
-            counters=counters,
-            tasks=self._tasks,
-        )
-        if options.records_history:
-            self._tasks.start(admin.history.recorder.run(), name="history")
-        return admin
+        return ConnectionApi(AdminConnections(cluster, router.catalog, local), self._admission)
 
     def handlers(
         self, origin_of: OriginOf = direct_origin, client_of: ClientOf = unlisted_client
@@ -418,12 +402,8 @@ class Services:
         client of a call, and `client_of` finds the record of its connection."""
         return grpc_handlers(self.api, origin_of, client_of)
 
-    def take_turns(self, turns: InputTurns) -> None:
-        """Checks costly batches in turn with the other input of the node."""
-        self._producing.pace = turns.start
-
     def peer_handlers(self) -> dict[str, Handler]:
-        """What other nodes send on to here, by path."""
+        """Returns the handlers of the streams that other nodes forward, by path."""
         table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [
             (
                 own.FORWARDED_PRODUCE,
@@ -438,20 +418,20 @@ class Services:
 
     @property
     def inflight_bytes(self) -> int:
-        """Produced and not answered."""
+        """Returns the size of the produced batches that have no response yet."""
         return self._producing.inflight_bytes
 
     @property
     def held_requests(self) -> int:
-        """Batches that wait for a leader, or for room."""
+        """Returns the number of batches that wait for a leader or for capacity."""
         return self._producing.waiting
 
     def start_draining(self) -> None:
-        """Readers are told to go elsewhere; everything is still served."""
+        """Asks readers to move to other nodes. All requests are still served."""
         self.draining.set()
 
     async def stop(self, *, grace_s: float) -> None:
-        """Take nothing in any more, answer what was, for at most `grace_s`, and end."""
+        """Rejects new work, waits up to `grace_s` for accepted work, and ends all tasks."""
         self.draining.set()
         deadline = Deadline(grace_s)
         self._timer.stop()

@@ -355,7 +355,7 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
         yield f"{node.broker.counters.consume_streams_now} streams of consumers"
     if consuming._pools._feeds or consuming._heartbeats._pending:
         yield "a demand pool or a relayed heartbeat"
-    if consuming.dead_letters._moving.running:
+    if node.services._mover._moving.running:
         yield "a task that moves dead letters"
     for group_id in group_ids:
         local = node.broker.replicas.get(group_id)

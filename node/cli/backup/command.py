@@ -13,6 +13,7 @@ import click
 
 from cluster.controller.model import REPLICATION_FACTOR_MAX
 from cluster.tasks import TaskGroup
+from node.base.background.timing import every
 from node.cli.backup import inventory, manifest, reader
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
 from node.cli.backup.create import BackupCreation
@@ -317,8 +318,7 @@ async def _showing_progress() -> AsyncIterator[TransferProgress]:
             print(text, end="", file=sys.stderr, flush=True)
 
     async def keep_showing() -> None:
-        while True:
-            await asyncio.sleep(0.5 if is_terminal else 5.0)
+        async for _ in every(0.5 if is_terminal else 5.0):
             show()
 
     progress = TransferProgress(on_stage=show)

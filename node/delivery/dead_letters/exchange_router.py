@@ -94,13 +94,14 @@ class DeadLetterRouter:
     """Serves all queues of a node.
 
     `names_of` returns the namespace and the name of the queue that has a subscription id.
+    `exchanges` is a function because they feed the queues, and are therefore built later.
     """
 
     def __init__(
         self,
         router: PartitionRouter,
         store: LetterStore,
-        exchanges: Exchanges,
+        exchanges: Callable[[], Exchanges],
         *,
         names_of: Callable[[str], tuple[str, str] | None],
         tasks: TaskGroup,
@@ -129,7 +130,7 @@ class DeadLetterRouter:
         """Waits until the node's work budget allows this much."""
         # Concurrent senders take turns, or they would all resume in the same iteration.
         async with self._turn:
-            await self._exchanges.pace(cost_us)
+            await self._exchanges().pace(cost_us)
 
     async def route(
         self,
@@ -149,7 +150,7 @@ class DeadLetterRouter:
         planner = RoutePlanner(
             self._router.catalog, namespace, uses_publisher=uses_publisher, is_upgraded=is_upgraded
         )
-        plan = await planner.plan(self._exchanges, exchange, letters)
+        plan = await planner.plan(self._exchanges(), exchange, letters)
         records = [letter.record.SerializeToString() for letter in letters]
         lost = await self._store_all(exchange, origin, letters, records, plan)
         # A queue in memory cannot recognize a repeat, so it is served when the others are done.
@@ -238,7 +239,7 @@ class DeadLetterRouter:
         ]
         if not copies:
             return 0
-        outcomes = await self._exchanges.copy_letters(namespace, exchange, copies)
+        outcomes = await self._exchanges().copy_letters(namespace, exchange, copies)
         refusals = [refused for refused in outcomes if refused is not None]
         for refused in refusals:
             if refused.error.retriable or refused.reason not in _FINAL:

@@ -44,7 +44,6 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import StoredBatch
-from node.store.storage.disk_watch import DiskRoom
 from quorumq.v1 import queues_pb2
 from quorumq.v1.records_pb2 import Record
 
@@ -68,15 +67,19 @@ class _GivenUp(NamedTuple):
 class DeadLetterMover:
     """Runs a task for each queue that this node leads and that has dead letters."""
 
-    exchanges: DeadLetterRouter  # The composition root sets this.
-
     def __init__(
-        self, router: PartitionRouter, tasks: TaskGroup, disk: DiskRoom, counters: NodeCounters
+        self,
+        router: PartitionRouter,
+        store: LetterStore,
+        exchanges: DeadLetterRouter,
+        tasks: TaskGroup,
+        counters: NodeCounters,
     ) -> None:
         self._counters = counters
         self._router = router
         self._moving = KeyedTasks(tasks, "dead letters")
-        self.store = LetterStore(router, disk)
+        self._store = store
+        self._exchanges = exchanges
 
     def move(self, local: LocalReplica, leader: QueueLeader) -> None:
         """Starts moving the queue's dead letters, until none are left or its leader ends."""
@@ -132,7 +135,7 @@ class DeadLetterMover:
         # A repeat is recognized only by the same partition, so added ones are not used.
         partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
         records = self._with_headers(leader, source, local, batch)
-        below = (await self.store.store(partition, origin, batch_of(records))).next_number
+        below = (await self._store.store(partition, origin, batch_of(records))).next_number
         self._counters.plain_dead_letters += max(0, below - origin.number)
         return below
 
@@ -145,7 +148,7 @@ class DeadLetterMover:
         batch: Sequence[_GivenUp],
     ) -> int:
         settings, machine = leader.settings(), local.store.machine
-        rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
+        rules, names = settings.rules, self._exchanges.names_of(origin.subscription_id)
         subscription = self._router.catalog.subscription_by_id(origin.subscription_id)
         if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
@@ -172,8 +175,8 @@ class DeadLetterMover:
                     f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}/{number}"
                 )
             if len(letters) % _DEATHS_PER_STEP == 0:
-                await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
-        await self.exchanges.route(
+                await self._exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
+        await self._exchanges.route(
             names[0],
             rules.dead_letter_exchange,
             origin,

@@ -37,9 +37,8 @@ class TargetPartition:
 class LetterStore:
     """Sends dead letters to the leader of a partition, and serves such calls on this node."""
 
-    gate: AppendGate  # The composition root sets this.
-
-    def __init__(self, router: PartitionRouter, disk: DiskRoom) -> None:
+    def __init__(self, router: PartitionRouter, disk: DiskRoom, gate: AppendGate) -> None:
+        self._gate = gate
         self._router = router
         self._disk = disk
         self._operation = router.offer(
@@ -105,7 +104,7 @@ class LetterStore:
             append = _append(request, origin, lowest(bits, min(fitting, bits.bit_count())))
             fitting = bits.bit_count()
             try:
-                await store_once(self._router, local, append, self._disk, self.gate)
+                await store_once(self._router, local, append, self._disk, self._gate)
             except RequestRefused as refusal:
                 if (overflow := overflow_of(refusal.error)) is None:
                     raise

@@ -1,7 +1,7 @@
 """The lifecycle of a produced batch of records for one partition, and the limit on pending batches,
 which keeps producers from exhausting the node's memory.
 
-    QUEUED ──► SENT ──► DONE       SENT: a copy is in flight, either proposed locally or forwarded
+    QUEUED ──► SENT ──► DONE       SENT: an attempt is in flight, proposed locally or forwarded
       ▲─────────┘                  to the leader's node
 
 A batch goes back to QUEUED when it is certainly not stored, or when storing it again is harmless.
@@ -57,15 +57,11 @@ class Checked:
 
 
 class ProducedBatch:
-    """`answer` is called at most once, with the response. `finished` is called once, when nothing
-    of the batch is kept any more. `answer_by` and `begun_at` are the loop's time.
+    """Tracks one batch until it is answered. Its times are those of the event loop.
 
-    `leader_term`: another node sent the batch to here because this one leads in that term; 0 = a
-    client did. `append`: the command that stores it, once it was checked. `in_doubt`: an earlier
-    copy may be stored. `attempt` tells the answers to one copy from those to another.
-    `result_count`: its part of a split answer, which has a result for each record; 0 = it has an
-    answer of its own. `ingested`: the result of validating it, if its sender has done that.
-    `transaction` and `commits` are as in Append."""
+    `answer` is called at most once, with the response. `finished` is called exactly once, when the
+    batch's memory is released. `transaction` and `commits` are as in Append.
+    """
 
     __slots__ = (
         "_ingested",
@@ -127,19 +123,20 @@ class ProducedBatch:
         self.commits = False
         self.expected_next_offset = expected_next_offset
         self.request_id = request_id
+        # A forwarded batch is valid only while this node leads in this term. Clients send 0.
         self.leader_term = leader_term
         self.answer = answer
         self.finished = finished
         self.answer_by = answer_by
         self.begun_at = begun_at
         self.state = State.QUEUED
-        self.append: Append | None = None
+        self.append: Append | None = None  # The check sets this command.
         self.is_paced = is_paced  # It waits until no other batch is under way.
-        self.attempt = 0
-        self.in_doubt = in_doubt
+        self.attempt = 0  # Replies to earlier attempts are ignored.
+        self.in_doubt = in_doubt  # An earlier attempt may have stored the batch.
         self._is_repeatable: bool | None = None  # not known yet
-        self.result_count = result_count
-        self._ingested = ingested
+        self.result_count = result_count  # its results in the response to a split request, or 0
+        self._ingested = ingested  # This is set if the sender has validated the batch.
         self.checked: Checked | None = None  # This is set while and after the leader checks it.
 
     def enter(self, state: State) -> None:
@@ -183,20 +180,20 @@ class ProducedBatch:
         return []
 
     def is_repeatable(self) -> bool:
-        """Whether storing it again, after it may have been stored, changes nothing."""
+        """Returns whether the partition would recognize a repeat of the batch as a duplicate."""
         if self.producer is not None:
             return True
         if self.append is not None:
             return all(self.append.dedup_ids or (self.append.dedup_id,))
         if self._is_repeatable is None:
-            # Asked of all that is under way when a leader is lost, so nothing is split for it.
+            # This runs for every batch in flight when a leader is lost, so it divides nothing.
             try:
                 limits = settings_of(self.topic).limits
                 whole, dedup_ids = ingest(self.batch, limits, has_producer=False)
                 self._check_ids(whole, dedup_ids)
                 self._is_repeatable = bool(dedup_ids) and all(dedup_ids)
             except BatchRefused:
-                self._is_repeatable = True  # it will be refused again
+                self._is_repeatable = True  # A repeat would be refused too.
         return self._is_repeatable
 
     def _check_ids(self, whole: Append, dedup_ids: Sequence[bytes]) -> None:
@@ -206,7 +203,7 @@ class ProducedBatch:
             )
 
     def request(self) -> wire.ProduceRequest:
-        """What another node is sent."""
+        """Returns the request that forwards the batch to its leader."""
         request = wire.ProduceRequest(
             topic=self.topic.name,
             topic_id=self.topic.topic_id,
@@ -227,7 +224,7 @@ class ProducedBatch:
 
 
 class Budget:
-    """So many bytes and requests at most; one request always fits into an empty budget."""
+    """Limits bytes and requests. A request of any size fits into an empty budget."""
 
     def __init__(self, *, bytes_max: int, requests_max: int = 1 << 30) -> None:
         self.bytes_max = bytes_max
@@ -246,8 +243,7 @@ class Budget:
         self.requests += 1
 
     def add(self, size: int) -> None:
-        """A request that was taken turns out to need so much more. That may exceed the budget: then
-        nothing else is taken until there is room."""
+        """Charges more bytes to an accepted request, even if that exceeds the budget."""
         self.bytes += size
 
     def give(self, size: int) -> None:
@@ -261,12 +257,12 @@ class Budget:
                     waiter.set_result(None)
 
     async def empty(self) -> None:
-        """Returns when nothing is taken."""
+        """Waits until all requests have been released."""
         while self.requests:
             await self.given()
 
     async def given(self) -> None:
-        """Returns after something was given back."""
+        """Waits until the next request is released."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(waiter)
         await waiter

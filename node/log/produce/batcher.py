@@ -38,7 +38,7 @@ BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
 # The partition has stored no copy of the batch, and no longer follows this producer's sequence.
 _IDENTITY_LOST = frozenset({"PRODUCER_EXPIRED", "PRODUCER_FENCED", "SEQUENCE_GAP"})
 _IDENTITIES_PER_BATCH_MAX = 3
-# One record may be the cause of these.
+# A single record can cause these refusals of a whole batch.
 _BAD_CONTENT = frozenset(
     {"RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH", "FEATURE_NOT_ENABLED"}
 )
@@ -62,7 +62,7 @@ class _Shipment:
         self.data = data
         self.ingested: Ingested | None = ingested  # Only the first attempt may use it.
         self.answer_by = 0.0
-        self.identities = 0  # that it has been sent with
+        self.identities = 0  # the number of producer ids that it has been sent with
         self.response: wire.ProduceResponse | None = None
 
     def answered(self, response: wire.ProduceResponse) -> None:
@@ -79,6 +79,7 @@ class PartitionBatcher:
     Without `producer_ids` it has no identity, and a failover may leave an outcome unknown.
 
     A batch that nothing delays is sent and answered by plain calls. Only waiting takes a task.
+    That is why this is not a Coalescer, whose task would add latency to every lone record.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class PartitionBatcher:
         self._sending_budget = sending_budget
         self._window = window
         self._place: WindowPlace | None = None
-        self._direct_records = 0  # are unanswered and not copies of a wide fan-out
+        self._direct_records = 0  # unanswered records, except the copies of wide fan-outs
         self._waiting: deque[PendingRecord] = deque()
         self._is_busy = False  # `_advance` is running, or will be called again
         self._is_sending = False  # The send queue has not returned from taking a batch.
@@ -171,9 +172,9 @@ class PartitionBatcher:
             elif records := self._take(limits := settings_of(topic).limits):
                 self._store(topic, records, limits)
                 return
-        self._rest()
+        self._become_idle()
 
-    def _rest(self) -> None:
+    def _become_idle(self) -> None:
         self._leave_window()
         self._set_waiting_for_disk(False)
         self._is_busy = False
@@ -336,7 +337,7 @@ class PartitionBatcher:
         self._sending_budget.give(len(shipment.data))
         for record, outcome in zip(records, _outcomes(response, records), strict=True):
             self._finish(record, outcome)
-        self._rest()
+        self._become_idle()
         calls = len(records) + len(self._waiting)
         if self._producer_ids is None and 1 < calls <= RECORDS_MAX:
             self._gather(calls)

@@ -1,5 +1,4 @@
-"""Streams to the other nodes, to send on what they lead: one pipelined stream per node, made when
-it is first needed and again when it broke."""
+"""Forwards batches to their leaders over one pipelined stream per node, opened on demand."""
 
 from __future__ import annotations
 
@@ -18,12 +17,12 @@ from quorumq.produce_link import OUTSTANDING_MAX, ProduceLink
 
 Answered = Callable[[wire.ProduceResponse | QuorumqError], None]
 
-# Sent to one node and not answered: also what its callers were answered for meanwhile.
+# This applies to each node, and includes batches whose callers have already timed out.
 UNANSWERED_BYTES_MAX = 32 << 20
 
 
 class ForwardingLink:
-    """To one node, as long as its stream lives."""
+    """Wraps the stream to one node. It is replaced when the stream breaks."""
 
     def __init__(self, channel: Channel, on_end: Callable[[], None]) -> None:
         self._channel = channel
@@ -46,7 +45,7 @@ class ForwardingLink:
     def send(
         self, request: wire.ProduceRequest, size: int, leader_term: int, answered: Answered
     ) -> None:
-        """`size`: of its batch. `leader_term`: in which the node is believed to lead."""
+        """Sends a batch of `size` bytes, which the node accepts only if it leads in that term."""
         self._unanswered_bytes += size
 
         def done(result: wire.ProduceStreamResponse | QuorumqError) -> None:
@@ -68,7 +67,7 @@ class Links:
         self._not_before: dict[int, float] = {}
 
     def to(self, node_id: int) -> ForwardingLink | None:
-        """None while the node cannot be reached: try again in a moment."""
+        """Returns the link to a node, or None for a short time after its link has broken."""
         link = self._links.get(node_id)
         if link is not None:
             return link

@@ -1,4 +1,4 @@
-"""OpenProducer: an identity, and its epoch made real in every partition before the answer."""
+"""Serves OpenProducer. A named producer's new epoch reaches every partition before the reply."""
 
 from __future__ import annotations
 

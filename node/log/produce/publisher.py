@@ -47,6 +47,7 @@ class Publisher:
         producer_ids: ProducerIds,
         random: RandomSource,
         tasks: TaskGroup,
+        window: FanOutWindow,
         bytes_max: int,
         partition_bytes_max: int,
     ) -> None:
@@ -56,7 +57,6 @@ class Publisher:
         self._random = random
         self._tasks = tasks
         self._budget = Budget(bytes_max=bytes_max)
-        self.window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
         self._new_batcher = partial(
             PartitionBatcher,
             catalog=router.catalog,
@@ -64,7 +64,7 @@ class Publisher:
             tasks=tasks,
             node_budget=self._budget,
             sending_budget=Budget(bytes_max=bytes_max),
-            window=self.window,
+            window=window,
             bytes_max=partition_bytes_max,
         )
         # Idle batchers stay, because their producer ids occupy the partitions until they expire.

@@ -1,11 +1,10 @@
-"""One queue per partition and node: produced batches in the order they came, on their way to the
-node that leads the partition.
+"""Sends the produced batches of one partition to its leader, in their order of arrival.
 
-All copies that are under way went to one leadership, a node in a term. So nothing overtakes: when
-the leadership changes, or a copy comes back, nothing more is sent until every copy has its answer;
-then what came back goes first, in the old order. Without that, a record sent later could be stored
-first, and a producer's sequence would have a gap. While nobody leads, batches wait until their
-deadline.
+An attempt is one proposal of a batch on this node, or one transmission to another node. All
+attempts in flight went to the same leader in the same term. When the leader changes or an attempt
+has to be retried, sending pauses until every attempt has ended. The retries then go first, in their
+original order. Otherwise a later record could be stored first, and a producer's sequence would have
+a gap. While the partition has no leader, batches wait until their deadlines.
 """
 
 from __future__ import annotations
@@ -41,25 +40,24 @@ from quorumq.v1 import errors_pb2 as pb
 Pace = Callable[[Steps[None]], None]
 
 _RETRY_S = 0.02
-# What leaves in one turn of the loop. Many batches may have waited for a leader, and other work
-# must have its turn meanwhile.
+# This limits one iteration of the event loop, since many batches may have waited for a leader.
 SENT_AT_ONCE_MAX = 100
-# The parts of a divided batch that are this large go one at a time, and are applied in turns apart.
+# Parts of this size are sent one at a time, so that replicas apply them in separate iterations.
 _PACED_RECORDS_MIN = 1_000
 _SENT_BYTES_AT_ONCE = 1 << 20
-# Copies that are with a former leader may have their answers on the way: so long they are awaited
-# once another one leads. Of one that is dead the connection breaks, and one that hands over answers
-# at once: this is for a leader that is cut off.
-_SETTLE_S = 1.0
+# This is how long to wait for replies from the former leader. It matters only if that node is cut
+# off: a dead node's connection breaks, and a node that hands over replies immediately.
+_FORMER_LEADER_S = 1.0
 
-# With these the partition says that no earlier copy is stored either.
-_OF_ALL_COPIES = frozenset(
+# These refusals prove that no earlier attempt has stored the batch either.
+_PROVES_NOT_STORED = frozenset(
     {"SEQUENCE_GAP", "EXPECTED_OFFSET", "DEDUP_FULL", "QUOTA", "STALE_PARTITIONS"}
 )
 
 
 class SendQueue:
-    """`became_idle` is told when nothing is in it any more. `budget`: of what is."""
+    """`budget` counts the unfinished batches. `became_idle` is called when the queue is empty and
+    can be discarded."""
 
     def __init__(
         self,
@@ -86,58 +84,63 @@ class SendQueue:
         self._counters = counters
         self._became_idle = became_idle
         self._queued: OrderedDict[ProducedBatch, None] = OrderedDict()
-        # Sent since all copies had their answers last, in order; what came back is QUEUED again.
+        # These are in the order of sending. A batch that awaits a retry stays here as QUEUED until
+        # no attempt is in flight.
         self._sent: dict[ProducedBatch, None] = {}
-        self._under_way = 0  # of `_sent`, those that are SENT
+        self._in_flight = 0  # the batches of `_sent` whose state is SENT
         self._sent_to: Leadership = (0, 0)
-        self._told: tuple[Leadership | None, pb.Leader | None] = (None, None)  # see _leader
-        self._is_held = False  # for want of a leader
-        self._retry: asyncio.Handle | None = None  # nothing is sent until it rings
-        self._settle: asyncio.TimerHandle | None = None
+        self._leader_hint: tuple[Leadership | None, pb.Leader | None] = (None, None)
+        self._is_leaderless = False
+        self._retry: asyncio.Handle | None = None  # Sending pauses while this is set.
+        self._former_leader_timer: asyncio.TimerHandle | None = None
         self._expiry: asyncio.Handle | None = None
         self._expiry_at = 0.0  # uvloop's handle of an imminent timer has no `when`.
         self._loop = asyncio.get_running_loop()
 
     @property
     def waiting(self) -> int:
-        """Batches of which no copy is under way."""
-        return len(self._queued) + len(self._sent) - self._under_way
+        """Returns the number of batches that have no attempt in flight."""
+        return len(self._queued) + len(self._sent) - self._in_flight
 
     def add(self, batch: ProducedBatch) -> None:
         self.budget.take(batch.size)
         self._queued[batch] = None
-        if self._is_held:
+        if self._is_leaderless:
             self._counters.held_requests += 1
         if self._expiry is None or batch.answer_by < self._expiry_at:
             self._expire_at(batch.answer_by)
         self.pump()
 
     def drop(self, batch: ProducedBatch) -> None:
-        """Nobody waits for the answer any more."""
+        """Withdraws a batch whose caller has left, unless it is in flight."""
         if batch.state is State.QUEUED:
             self._finish(batch, None)
-            self._end_of_work()
+            self._release_if_empty()
 
     def leadership_changed(self) -> None:
-        """Or it may have."""
-        if self._is_former_leader_elsewhere():
-            self._take_back(only_repeatable=True)
-            if self._under_way and self._settle is None:
-                self._settle = self._loop.call_later(_SETTLE_S, self._settled)
+        """Resumes sending after a possible change of the leader."""
+        if self._awaits_former_leader():
+            self._abandon_attempts(only_repeatable=True)
+            if self._in_flight and self._former_leader_timer is None:
+                self._former_leader_timer = self._loop.call_later(
+                    _FORMER_LEADER_S, self._former_leader_timed_out
+                )
         if self._retry is not None:
             self._retry.cancel()
             self._retry = None
         self.pump()
 
-    def _is_former_leader_elsewhere(self) -> bool:
-        """Whether copies are with another node that does not lead any more. What was proposed here
-        has its answer as soon as this node's replica hears of the new leader."""
+    def _awaits_former_leader(self) -> bool:
+        """Returns whether attempts are in flight to another node that is no longer the leader.
+
+        Local proposals need no timeout, because they end when the replica learns of the new leader.
+        """
         known, _ = self._leadership()
         is_here = self._sent_to[0] == self._router.node_id
-        return bool(self._under_way) and not is_here and known not in (None, self._sent_to)
+        return bool(self._in_flight) and not is_here and known not in (None, self._sent_to)
 
     def refuse_all(self, why: RequestRefused) -> None:
-        """The node stops: what waits is certainly not stored, unless it is in doubt."""
+        """Fails all batches at shutdown. Those that may be stored get OUTCOME_UNKNOWN."""
         for batch in (*self._sent, *self._queued):
             if batch.state is State.SENT:
                 self._give_up(batch, str(why))
@@ -146,30 +149,30 @@ class SendQueue:
         if self._expiry is not None:
             self._expiry.cancel()
             self._expiry = None
-        self._end_of_work()
+        self._release_if_empty()
 
     # --- sending ---------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Send what can be sent now."""
+        """Sends as many of the queued batches as possible."""
         if self._retry is not None:
             return
-        if self._sent and not self._under_way:
+        if self._sent and not self._in_flight:
             for batch in reversed(self._sent):
                 self._queued[batch] = None
                 self._queued.move_to_end(batch, last=False)
             self._sent.clear()
-        if self._queued and len(self._sent) == self._under_way:
+        if self._queued and len(self._sent) == self._in_flight:
             self._send_some()
         if not self.budget.requests:
-            self._end_of_work()
+            self._release_if_empty()
 
     def _send_some(self) -> None:
-        """As much as one turn of the loop has time for; the rest has the next one."""
+        """Sends a limited amount, and leaves the rest to the next iteration of the event loop."""
         count = size = 0
         while self._queued:
             if count == SENT_AT_ONCE_MAX or size >= _SENT_BYTES_AT_ONCE:
-                self._retry = self._loop.call_soon(self._tried_again)
+                self._retry = self._loop.call_soon(self._resume)
                 return
             batch = next(iter(self._queued))
             if not self._send(batch):
@@ -177,67 +180,68 @@ class SendQueue:
             count += 1
             size += batch.size
 
-    def _end_of_work(self) -> None:
-        """An empty queue stays until its timer rings: mostly the next batch comes before that."""
+    def _release_if_empty(self) -> None:
+        """An empty queue is kept until its expiry timer fires, since more batches usually
+        follow."""
         if self.budget.requests:
             return
-        for timer in (self._retry, self._settle):
+        for timer in (self._retry, self._former_leader_timer):
             if timer is not None:
                 timer.cancel()
-        self._retry = self._settle = None
+        self._retry = self._former_leader_timer = None
         if self._expiry is None:
             self._became_idle(self)
 
     def _send(self, batch: ProducedBatch) -> bool:
-        """False if it has to wait; then `pump` is called again by what it waits for."""
+        """Returns False if the batch has to wait. The end of that wait calls `pump` again."""
         node_id = self._router.node_id
         leadership, local = self._leadership()
-        if self._under_way and (batch.is_paced or leadership != self._sent_to):
+        if self._in_flight and (batch.is_paced or leadership != self._sent_to):
             return False
         if batch.leader_term and self._router.elected_term(self.group_id) != batch.leader_term:
             text = f"node {node_id} does not lead the partition in term {batch.leader_term}"
             self._fail(batch, RequestRefused("NOT_LEADER", text).error)
             return True
         if leadership is None and self._router.is_deleted(self.group_id):
-            # Also of one in doubt: nothing of the topic is stored any more.
+            # The outcome is known even for a batch in doubt, since the topic's records are gone.
             self._finish(batch, self._failure(batch, topic_deleted().error))
             return True
         if leadership is None or (batch.leader_term and leadership[0] != node_id):
-            # With a term: elected here, and about to serve.
-            if not self._is_held:
-                self._is_held = True
+            # A forwarded batch waits here if this node is elected but not yet ready to serve.
+            if not self._is_leaderless:
+                self._is_leaderless = True
                 self._counters.held_requests += len(self._queued)
             return False
-        self._is_held = False
+        self._is_leaderless = False
         if leadership[0] != node_id:
             return self._forward(leadership, batch)
         if local is None:
-            self._try_again_soon()  # elected, about to serve; or about to hand over
+            self._retry_soon()  # This node is taking over or handing over the leadership.
             return False
         return self._propose(local, batch)
 
     def _leadership(self) -> tuple[Leadership | None, LocalReplica | None]:
-        """And this node's own replica, which knows best, if it leads."""
+        """Returns the current leader, and the local replica if that is the leader."""
         local = self._router.led_here(self.group_id)
         if local is not None:
             return (self._router.node_id, local.store.leader_term), local
         return self._router.leadership(self.group_id), None
 
-    def _sending(self, batch: ProducedBatch, to: Leadership) -> int:
-        """A copy leaves. Returns the attempt's number."""
+    def _begin_attempt(self, batch: ProducedBatch, to: Leadership) -> int:
+        """Marks the batch as in flight, and returns the number of the attempt."""
         batch.enter(State.SENT)
         batch.attempt += 1
         self._queued.pop(batch, None)
         self._sent[batch] = None
-        self._under_way += 1
+        self._in_flight += 1
         self._sent_to = to
         return batch.attempt
 
-    def _try_again_soon(self) -> None:
+    def _retry_soon(self) -> None:
         if self._retry is None:
-            self._retry = self._loop.call_later(_RETRY_S, self._tried_again)
+            self._retry = self._loop.call_later(_RETRY_S, self._resume)
 
-    def _tried_again(self) -> None:
+    def _resume(self) -> None:
         self._retry = None
         self.pump()
 
@@ -250,7 +254,7 @@ class SendQueue:
             self._fail(batch, refused.error)
             return True
         if self._engine.pressure >= 1.0:
-            self._try_again_soon()  # what comes meanwhile fills the budgets
+            self._retry_soon()  # The budgets fill up meanwhile, which slows the producers.
             return False
         if batch.append is None or batch.checked is not None:
             # An older node could lead the partition later, and could not dead-letter the record.
@@ -285,12 +289,12 @@ class SendQueue:
     def _propose_checked(self, local: LocalReplica, batch: ProducedBatch) -> bool:
         assert batch.append is not None
         if batch.attempt:
-            batch.append = replace(batch.append)  # the log may still hold the earlier copy
+            batch.append = replace(batch.append)  # The log may still hold the earlier attempt.
         append, term = batch.append, local.store.leader_term
         append.stamp, append.partition_epoch = local.store.stamp(), batch.partition_epoch
         try:
             if not self._gate(local, append):
-                self._try_again_soon()
+                self._retry_soon()
                 return False
         except RequestRefused as refused:
             if append.dedup_ids:  # A full queue still accepts repeats, so each run is asked for.
@@ -303,16 +307,17 @@ class SendQueue:
         try:
             future = local.group.propose(codec.encode_append(append), append, expected_term=term)
         except RaftRefused:
-            # Not led here now, or too much is uncommitted: the next answer tells when that is over.
-            if not self._under_way:
-                self._try_again_soon()
+            # The leadership has moved, or too much is uncommitted. The end of an attempt in flight
+            # triggers the retry, or else a timer does.
+            if not self._in_flight:
+                self._retry_soon()
             return False
-        attempt = self._sending(batch, (self._router.node_id, term))
+        attempt = self._begin_attempt(batch, (self._router.node_id, term))
         future.add_done_callback(partial(self._proposed, batch, attempt))
         return True
 
     def _split(self, batch: ProducedBatch, places: Sequence[range], data: Sequence[bytes]) -> None:
-        """Each part goes its own way from here on: one may be stored and the next one lost."""
+        """Replaces a batch with its parts, which succeed or fail independently."""
         whole = SplitAnswer(
             places, request_id=batch.request_id, answer=batch.answer, finished=batch.finished
         )
@@ -343,9 +348,9 @@ class SendQueue:
             self._queued.move_to_end(part, last=False)
 
     def _proposed(self, batch: ProducedBatch, attempt: int, future: asyncio.Future[object]) -> None:
-        error = future.exception()  # read in any case
+        error = future.exception()  # asyncio logs an exception that is never retrieved.
         if batch.state is not State.SENT or batch.attempt != attempt:
-            return  # answered, or sent again, meanwhile
+            return  # The batch has been answered or sent again meanwhile.
         if error is None:
             reply = future.result()
             if isinstance(reply, (Appended, AppendedInPart)):
@@ -354,20 +359,21 @@ class SendQueue:
                 assert isinstance(reply, commands.CommandRefused), f"{reply!r} to an append"
                 self._fail(batch, of_reply(reply).error)
         elif isinstance(error, ProposalLost):
-            self._came_back(batch)
+            self._requeue(batch)
         else:
             assert isinstance(error, ProposalOutcomeUnknown), f"{error!r} of a proposal"
             self._in_doubt(batch, str(error))
         self.pump()
 
-    # --- sending on ------------------------------------------------------------------------------
+    # --- forwarding to another node
+    # ------------------------------------------------------------------
 
     def _forward(self, leadership: Leadership, batch: ProducedBatch) -> bool:
         link = self._links.to(leadership[0])
         if link is None or link.is_full:
-            self._try_again_soon()
+            self._retry_soon()
             return False
-        attempt = self._sending(batch, leadership)
+        attempt = self._begin_attempt(batch, leadership)
         self._counters.forwarded_requests += 1
         answered = partial(self._forwarded, batch, attempt)
         link.send(batch.request(), batch.size, leadership[1], answered)
@@ -377,11 +383,11 @@ class SendQueue:
         self, batch: ProducedBatch, attempt: int, result: wire.ProduceResponse | QuorumqError
     ) -> None:
         if batch.state is not State.SENT or batch.attempt != attempt:
-            return  # answered, or sent again, meanwhile
+            return  # The batch has been answered or sent again meanwhile.
         if isinstance(result, QuorumqError):
-            self._try_again_soon()
+            self._retry_soon()
             if isinstance(result, Unreachable):
-                self._came_back(batch)
+                self._requeue(batch)
             else:
                 self._in_doubt(batch, str(result))
         else:
@@ -390,55 +396,56 @@ class SendQueue:
                 if reason == "NOT_LEADER":
                     self._router.lost(self.group_id, self._sent_to)
                 else:
-                    self._try_again_soon()
-                self._came_back(batch)
+                    self._retry_soon()
+                self._requeue(batch)
             elif reason == "OUTCOME_UNKNOWN":
                 self._in_doubt(batch, result.error.message)
             elif reason:
                 self._fail(batch, result.error)
             elif unfinished(one.error for one in result.results) and batch.is_repeatable():
                 batch.in_doubt = True
-                self._try_again_soon()
-                self._came_back(batch)
+                self._retry_soon()
+                self._requeue(batch)
             else:
                 result.request_id = batch.request_id
                 self._finish(batch, result)
         self.pump()
 
-    # --- what becomes of a copy ------------------------------------------------------------------
+    # --- outcomes of an attempt
+    # ----------------------------------------------------------------------
 
-    def _came_back(self, batch: ProducedBatch) -> None:
-        """Nothing will come of the copy, or it does no harm: the batch is sent again."""
+    def _requeue(self, batch: ProducedBatch) -> None:
+        """Schedules a retry. The attempt must have failed for certain, or be safe to repeat."""
         batch.enter(State.QUEUED)
-        self._under_way -= 1
+        self._in_flight -= 1
 
     def _in_doubt(self, batch: ProducedBatch, why: str) -> None:
-        """Nothing more is heard of the copy, and it may be stored."""
+        """Handles an attempt that will get no reply, but may have stored the batch."""
         batch.in_doubt = True
         if batch.is_repeatable() or self._router.is_deleted(self.group_id):
-            self._came_back(batch)
+            self._requeue(batch)
         else:
             self._fail(batch, RequestRefused("OUTCOME_UNKNOWN", why).error)
 
-    def _take_back(self, *, only_repeatable: bool) -> None:
-        """Wait no longer for answers to the copies that are under way."""
+    def _abandon_attempts(self, *, only_repeatable: bool) -> None:
+        """Stops waiting for replies to the attempts in flight."""
         for batch in list(self._sent):
             if batch.state is not State.SENT:
                 continue
             if batch.is_repeatable():
                 batch.in_doubt = True
-                self._came_back(batch)
+                self._requeue(batch)
             elif not only_repeatable:
                 self._give_up(batch, "the leader changed before it answered")
 
-    def _settled(self) -> None:
-        self._settle = None
-        if self._is_former_leader_elsewhere():
-            self._take_back(only_repeatable=False)
+    def _former_leader_timed_out(self) -> None:
+        self._former_leader_timer = None
+        if self._awaits_former_leader():
+            self._abandon_attempts(only_repeatable=False)
         self.pump()
 
     def _expire_at(self, when: float) -> None:
-        """One timer for the whole queue: mostly it finds that all is answered."""
+        """Sets the timer that all batches share, since few of them reach their deadlines."""
         if self._expiry is not None:
             self._expiry.cancel()
         self._expiry, self._expiry_at = self._loop.call_at(when, self._expire), when
@@ -459,8 +466,10 @@ class SendQueue:
         self.pump()
 
     def _give_up(self, batch: ProducedBatch, why: str) -> None:
-        """Answer while a copy is under way, and keep nothing of it: it may never have an answer. In
-        this node's own log it counts as uncommitted."""
+        """Answers OUTCOME_UNKNOWN and releases a batch whose attempt may never end.
+
+        A local proposal still counts toward Raft's limit on uncommitted bytes.
+        """
         error = RequestRefused("OUTCOME_UNKNOWN", why, retriable=batch.is_repeatable()).error
         self._finish(batch, self._failure(batch, error))
 
@@ -517,15 +526,14 @@ class SendQueue:
         self._finish(batch, self._refusal(batch, error))
 
     def _refusal(self, batch: ProducedBatch, error: pb.Error) -> wire.ProduceResponse:
-        # A queue that is full now may still accept an earlier copy that arrives late.
-        if batch.in_doubt and (reason_of(error) not in _OF_ALL_COPIES or overflow_of(error)):
+        # A queue that is full now may still accept an earlier attempt that arrives late.
+        if batch.in_doubt and (reason_of(error) not in _PROVES_NOT_STORED or overflow_of(error)):
             retriable = batch.is_repeatable()
             error = RequestRefused("OUTCOME_UNKNOWN", error.message, retriable=retriable).error
         return self._failure(batch, error)
 
     def _failure(self, batch: ProducedBatch, error: pb.Error) -> wire.ProduceResponse:
-        # The leader is always told: a client that came here because the former one is dead must
-        # not go back.
+        # Failures name the leader too, so that the client does not return to a dead one.
         return wire.ProduceResponse(
             request_id=batch.request_id,
             partition=batch.partition,
@@ -534,17 +542,18 @@ class SendQueue:
         )
 
     def _leader(self, known: Leadership | None) -> pb.Leader | None:
-        """As clients are told. The same message as long as the same node leads in the same term."""
-        if known != self._told[0]:
-            self._told = (known, self._router.as_told(known))
-        return self._told[1]
+        """Returns the leader hint for responses, which is cached until the leader or term
+        changes."""
+        if known != self._leader_hint[0]:
+            self._leader_hint = (known, self._router.as_told(known))
+        return self._leader_hint[1]
 
     def _finish(self, batch: ProducedBatch, response: wire.ProduceResponse | None) -> None:
-        """Answer it, if somebody waits for that, and keep nothing of it."""
+        """Sends the response, if there is one, and releases the batch."""
         if response is not None:
             batch.answer(response)
         if batch.state is State.SENT:
-            self._under_way -= 1
+            self._in_flight -= 1
         batch.enter(State.DONE)
         self._sent.pop(batch, None)
         self._queued.pop(batch, None)

@@ -1,5 +1,8 @@
-"""Produce and ProduceStream: what comes in is bounded, split by partition where the client did not
-choose one, put into the partitions' queues (send_queue.py), and answered."""
+"""Serves Produce and ProduceStream.
+
+A request is charged to the memory budgets, split by key unless it names a partition, and added to
+the send queue of each partition (send_queue.py).
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 from cluster import features
 from cluster.api import RandomSource
@@ -25,7 +29,7 @@ from node.base.records.ingest import (
 from node.base.rpc.call import HOLD_S, Deadline, Send
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
 from node.base.rpc.produce_request import ReceivedProduce
-from node.base.work.steps import completed, reporting
+from node.base.work.steps import reporting
 from node.log.produce.batch import Budget, ProducedBatch
 from node.log.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.log.produce.links import Links
@@ -49,8 +53,8 @@ _STREAM_TOPICS_MAX = 256
 
 @dataclass(frozen=True, slots=True)
 class ProduceLimits:
-    """Produced and not answered yet. Unary calls above a limit are refused with THROTTLED; streams
-    are read no further until there is room."""
+    """Limits the requests that have no response yet. At a limit, unary calls are refused with
+    THROTTLED, and streams are not read."""
 
     node_bytes_max: int = default_of("inflight_bytes_max")
     connection_bytes_max: int = default_of("connection_inflight_bytes_max")
@@ -58,8 +62,7 @@ class ProduceLimits:
 
 
 class ProduceService:
-    """One per node. `queue_bytes_max`: of each partition's queue. The composition root sets
-    `gate` and `pace`."""
+    """Owns the send queues of a node. Each of them holds at most `queue_bytes_max`."""
 
     def __init__(
         self,
@@ -72,13 +75,15 @@ class ProduceService:
         random: RandomSource,
         limits: ProduceLimits,
         queue_bytes_max: int,
+        gate: AppendGate,
+        pace: Pace,
     ) -> None:
         self._router = router
         self._counters = counters
         self._keyed = KeyedRequests(router, random, self._send)
         self._limits = limits
-        self.gate: AppendGate = lambda _local, _append: True
-        self.pace: Pace = completed
+        self.gate: Final = gate
+        self.pace: Final = pace
         self._new_queue = partial(
             SendQueue,
             router=router,
@@ -88,9 +93,11 @@ class ProduceService:
             counters=counters,
             bytes_max=queue_bytes_max,
             became_idle=self._forget,
+            gate=gate,
+            pace=pace,
         )
-        self._queues: dict[int, SendQueue] = {}  # by group; none with nothing in it
-        self._is_stopping = False  # nothing is taken in any more
+        self._queues: dict[int, SendQueue] = {}  # by Raft group; idle ones are removed
+        self._is_stopping = False
         self._budget = Budget(bytes_max=limits.node_bytes_max)
         self._sessions: dict[ProduceSession, None] = {}
         router.watch_leaders(self._leadership_changed)
@@ -117,7 +124,7 @@ class ProduceService:
             begun_at=begun_at,
         )
         if len(batches) > 1:
-            await asyncio.sleep(0)  # to split them, and to start them, are work for a turn each
+            await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
         if self._full_budget(batches, size) is not None:
             self._counters.throttled_requests += 1
             raise RequestRefused(
@@ -260,9 +267,9 @@ class ProduceService:
             try:
                 async for received in requests:
                     if not is_forwarded and received.leader_term:
-                        received = received._replace(leader_term=0)  # that is for nodes to say
+                        received = received._replace(leader_term=0)  # Only nodes may set it.
                     await self._take(received, session, admit)
-                    await asyncio.sleep(0)  # it leaves before more is asked for
+                    await asyncio.sleep(0)  # The batch is sent before the next one is read.
             except RequestRefused as refused:  # undecodable, over quota, or revoked
                 session.refusal = refused
 
@@ -281,17 +288,17 @@ class ProduceService:
 
     @property
     def inflight_bytes(self) -> int:
-        """Produced and not answered."""
+        """Returns the size of the batches that have no response yet."""
         return self._budget.bytes
 
     @property
     def waiting(self) -> int:
-        """Batches that wait for a leader, or for room."""
+        """Returns the number of batches that wait for a leader or for capacity."""
         return sum(queue.waiting for queue in self._queues.values())
 
     async def stop(self, *, within_s: float) -> None:
-        """The node stops: streams are read no further, and what was taken in is answered, for at
-        most `within_s`. What then still waits is certainly not stored, unless it is in doubt."""
+        """Stops reading streams, waits up to `within_s` for accepted batches, and fails the
+        rest."""
         for session in self._sessions:
             session.stop_reading()
         self._is_stopping = True
@@ -305,7 +312,7 @@ class ProduceService:
     async def _take(
         self, received: ReceivedProduce, session: ProduceSession, admit: Admit | None
     ) -> None:
-        """One request of a stream. Returns when it is on its way; answers it if it is refused."""
+        """Queues one request of a stream, or answers it with its refusal."""
         loop = asyncio.get_running_loop()
         begun_at = loop.time()
         request, size = received.request, len(received.batch or b"")
@@ -336,7 +343,7 @@ class ProduceService:
             if not has_partition:
                 session.expect_results(pending, sum(batch.result_count for batch in batches))
             if len(batches) > 1:
-                await asyncio.sleep(0)  # as above
+                await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
             while (full := self._full_budget(batches, size)) is not None:
                 await full.given()
         except RequestRefused as refused:
@@ -350,17 +357,17 @@ class ProduceService:
         self._start(batches, size, answer_by=loop.time() + HOLD_S)
 
     def _finished(self, session: ProduceSession, request: StreamRequest) -> None:
-        # Batches point to the request. Without this they would live until the collector comes.
+        # The batches refer to the request, and that cycle would wait for the garbage collector.
         request.batches = []
         session.unfinished.pop(request, None)
         self._budget.give(request.size)
 
     async def _topic(self, received: ReceivedProduce, deadline: Deadline) -> Topic:
-        """What the request is for, if it may come in. Raises RequestRefused."""
+        """Returns the request's topic once the request may be queued. Raises RequestRefused."""
         request = received.request
         topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
-        # Only ids that OpenProducer gave are taken: once a higher one expired in a partition, that
-        # would refuse all lower ones that are new there.
+        # Invented ids are rejected. After a high id has expired in a partition, that partition
+        # refuses all lower ids that it does not know.
         producer_id = 0 if received.leader_term else request.producer.producer_id
         if producer_id and not await self._router.is_producer_id(producer_id, deadline):
             raise bad_request(
@@ -393,7 +400,7 @@ class ProduceService:
         finished: Callable[[], None],
         begun_at: float,
     ) -> list[ProducedBatch]:
-        """One for each partition that it concerns. Raises RequestRefused."""
+        """Returns one batch for each partition of the request. Raises RequestRefused."""
         request, batch, leader_term = received
         if batch is None:
             raise bad_request("batch", "is required")
@@ -438,7 +445,7 @@ class ProduceService:
         return self._keyed.split(keyed)
 
     def _full_budget(self, batches: list[ProducedBatch], size: int) -> Budget | None:
-        """One that has no room for the request. Raises RequestRefused when the node stops."""
+        """Returns a budget that the request exceeds, if any. Raises RequestRefused at shutdown."""
         if self._is_stopping:
             raise draining()
         if not self._budget.fits(size):
@@ -460,13 +467,11 @@ class ProduceService:
     def _send(self, batch: ProducedBatch) -> None:
         queue = self._queues.get(batch.group_id)
         if queue is None:
-            queue = self._queues[batch.group_id] = self._new_queue(
-                batch.group_id, gate=self.gate, pace=self.pace
-            )
+            queue = self._queues[batch.group_id] = self._new_queue(batch.group_id)
         queue.add(batch)
 
     def _drop(self, batches: list[ProducedBatch]) -> None:
-        """Nobody waits for the answer any more."""
+        """Withdraws the unsent batches of a caller that has left."""
         for batch in batches:
             queue = self._queues.get(batch.group_id)
             if queue is not None:
@@ -479,12 +484,12 @@ class ProduceService:
     def _leadership_changed(self, group_id: int) -> None:
         queue = self._queues.get(group_id)
         if queue is not None:
-            # Not from in here: whoever tells it is in the middle of a turn.
+            # The caller is in the middle of a Raft turn, which a proposal must not reenter.
             asyncio.get_running_loop().call_soon(queue.leadership_changed)
 
 
 def check_request(request: wire.ProduceRequest) -> None:
-    """What is wrong whatever the batch holds. Raises RequestRefused."""
+    """Validates all fields except the batch. Raises RequestRefused."""
     if not request.HasField("partition"):
         for field in ("producer", "expected_next_offset"):
             if request.HasField(field):
@@ -501,8 +506,8 @@ def check_request(request: wire.ProduceRequest) -> None:
 
 
 def _check_size(size: int, topic: Topic) -> None:
-    """Before anything is parsed or sent on. The leader measures the records exactly. Raises
-    RequestRefused."""
+    """Raises RequestRefused for an oversized batch before it is parsed or forwarded. The leader
+    checks the exact size of its records later."""
     allowed = settings_of(topic).limits.batch_bytes_max
     if size > allowed + ENVELOPE_BYTES_MAX:
         raise RequestRefused(

@@ -1,4 +1,4 @@
-"""The answer to a request that became several batches."""
+"""Builds the response to a request that was split into several batches."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from node.v1 import wire_pb2 as wire
 
 Answer = Callable[[wire.ProduceResponse], None]
 
-# How ProduceResponse.results and ProduceResult.offset begin on the wire.
+# These are the protobuf tags of ProduceResponse.results and ProduceResult.offset.
 _RESULTS_TAG, _OFFSET_TAG = 7 << 3 | 2, 2 << 3
 _BYTES = [bytes((number,)) for number in range(256)]
 
 
 def results_of(response: wire.ProduceResponse, count: int) -> list[wire.ProduceResult]:
-    """The same for each of the `count` records."""
+    """Returns one result for each of the `count` records that the response covers."""
     if response.results:
         return list(response.results)
     if response.HasField("error"):
@@ -32,9 +32,11 @@ def results_of(response: wire.ProduceResponse, count: int) -> list[wire.ProduceR
 
 
 class SplitAnswer:
-    """Makes one answer, with results, of those to all batches that were one request. `places`:
-    where the records of each batch stood in the request. `answer` is called when all are answered,
-    `finished` when nothing of any is kept any more."""
+    """Combines the responses to the batches of one request.
+
+    `places` lists, for each batch, the positions of its records in the request. `answer` is called
+    when all batches are answered, and `finished` when all are released.
+    """
 
     def __init__(
         self,
@@ -52,14 +54,14 @@ class SplitAnswer:
         self._unfinished = len(places)
 
     def answered(self, number: int, response: wire.ProduceResponse) -> None:
-        """The batch with this number, counted from 0."""
+        """Records the response to the batch at this index of `places`."""
         self._responses[number] = response
         if len(self._responses) == len(self._places):
             responses = [self._responses[number] for number in range(len(self._places))]
             self._answer(combined_answer(self._places, responses, self._request_id))
 
     def finished(self) -> None:
-        """One more of the batches is."""
+        """Records that one batch has been released."""
         self._unfinished -= 1
         if not self._unfinished:
             self._finished()
@@ -68,8 +70,8 @@ class SplitAnswer:
 def combined_answer(
     shares: Sequence[Sequence[int]], responses: Sequence[wire.ProduceResponse], request_id: int
 ) -> wire.ProduceResponse:
-    """One result for each record. When nothing at all was stored, the answer is one error, the
-    one that promises least."""
+    """Returns a response with one result per record. If all batches have failed, it has a single
+    error instead: preferably one with an unknown outcome, and then one that is not retriable."""
     first = next(r for r, places in zip(responses, shares, strict=True) if not places[0])
     if all(response.HasField("error") for response in responses):
         combined = wire.ProduceResponse()
@@ -93,7 +95,7 @@ def combined_answer(
 def _with_results(
     shares: Sequence[Sequence[int]], responses: Sequence[wire.ProduceResponse]
 ) -> wire.ProduceResponse:
-    """In the order of the request."""
+    """Returns a response whose results are in the order of the request's records."""
     if all(response.results for response in responses) and _are_consecutive(shares):
         joined = wire.ProduceResponse()
         for response in responses:
@@ -114,9 +116,10 @@ def _are_consecutive(shares: Sequence[Sequence[int]]) -> bool:
 
 
 def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:
-    """What `results_of` tells, each as it stands in an encoded ProduceResponse. To make a message
-    of each of 100,000 results takes 0.4 s, in which the node does nothing else; this takes a
-    tenth."""
+    """Returns `results_of` as encoded fields of a ProduceResponse.
+
+    Building messages for 100,000 results would block the event loop for 0.4 s, ten times as long.
+    """
     if response.results:
         return [_encoded(result) for result in response.results]
     if response.HasField("error"):
@@ -129,8 +132,7 @@ def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:
     found: list[bytes] = []
     at, end = response.base_offset, response.base_offset + count
     while at < end:
-        # An offset has seven bits a byte, the lowest first, and the eighth says that more follow.
-        # So 128 results differ in one byte.
+        # A varint begins with its lowest seven bits, so 128 consecutive results differ in one byte.
         high, low = divmod(at, 128)
         tail = wire.ProduceResult(offset=high).SerializeToString()[1:] + rest
         head = bytes((_RESULTS_TAG, 2 + len(tail), _OFFSET_TAG))

@@ -1,5 +1,4 @@
-"""One ProduceStream: what was read from it and is not answered yet, and the answers on their way
-out."""
+"""Tracks the unanswered requests of one ProduceStream, and writes their responses."""
 
 from __future__ import annotations
 
@@ -13,15 +12,17 @@ from node.log.produce.batch import Budget, ProducedBatch
 from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 
-# What an answer takes in memory until it is written, and each result in it: a request of 70 bytes
-# may hold 100,000 records, and its answer takes 7 MB then.
+# These estimate the memory of a response and of each result in it. A compressed request of 70 bytes
+# can hold 100,000 records, whose results take 7 MB.
 ANSWER_BYTES, RESULT_BYTES = 512, 80
 
 
 class StreamRequest:
-    """One request. `size`: of its batch. `held_bytes`: with its answer, as far as that is known.
-    `batches`: what became of it, until nothing of them is kept. `response` waits while an earlier
-    request to the same partition has none: `successor` is the next one there."""
+    """Tracks one request. `size` covers its batch, and `held_bytes` also its response.
+
+    The requests to a partition form a list through `successor`. Only the response of the first may
+    be written, which keeps the responses in order.
+    """
 
     __slots__ = ("batches", "group_id", "held_bytes", "is_first", "response", "size", "successor")
 
@@ -36,14 +37,13 @@ class StreamRequest:
 
 
 class ProduceSession:
-    """`budget` holds what was read and whose answer is not written yet, and that answer: so a
-    client that does not read its answers is read no further. `counters`: of the errors that a
-    client is told in answers."""
+    """`budget` counts each request until its response is written, so a client that reads no
+    responses is blocked. `counters` counts the errors in the responses."""
 
     def __init__(self, *, bytes_max: int, requests_max: int, counters: NodeCounters | None) -> None:
         self.budget = Budget(bytes_max=bytes_max, requests_max=requests_max)
         self.reader: asyncio.Task[None] | None = None
-        self.refusal: RequestRefused | None = None  # why it is read no further
+        self.refusal: RequestRefused | None = None  # the reason why reading has stopped
         # These are the topics that requests have named in this version of the catalog.
         self.topics: dict[tuple[str, str, int], Topic] = {}
         self.catalog_version = 0
@@ -54,7 +54,7 @@ class ProduceSession:
         self._wake: asyncio.Future[None] | None = None  # is set while the writer is idle
 
     async def take(self, size: int) -> StreamRequest:
-        """A request with a batch of `size` bytes, when there is room for it."""
+        """Waits until the budget admits a batch of `size` bytes, and returns its request."""
         request = StreamRequest(size)
         while not self.budget.fits(request.held_bytes):
             await self.budget.given()
@@ -62,7 +62,7 @@ class ProduceSession:
         return request
 
     def expect_results(self, request: StreamRequest, count: int, *, text_bytes: int = 0) -> None:
-        """The answer has so many, `text_bytes` as encoded."""
+        """Reserves memory for a response with `count` results and `text_bytes` of encoded data."""
         needed = request.size + ANSWER_BYTES + count * RESULT_BYTES + text_bytes
         more = needed - request.held_bytes
         if more > 0:
@@ -70,7 +70,7 @@ class ProduceSession:
             request.held_bytes += more
 
     def order(self, request: StreamRequest, group_id: int) -> None:
-        """It is to the partition of this group: answers are in order within one."""
+        """Puts the request behind the unanswered ones to the same partition."""
         request.group_id = group_id
         before = self._last.get(group_id)
         if before is not None:
@@ -79,8 +79,8 @@ class ProduceSession:
         self._last[group_id] = request
 
     def answer(self, answered: StreamRequest, response: wire.ProduceResponse) -> None:
-        """The response may leave when no earlier one is awaited, and those that waited for it."""
-        if response.results:  # with dedup ids, or errors, nobody knew before what they take
+        """Records a response, and queues for writing all that no longer wait for an earlier one."""
+        if response.results:  # With dedup ids or errors, their size was not known in advance.
             text_bytes = response.ByteSize()
             self.expect_results(answered, len(response.results), text_bytes=text_bytes)
         answered.response = response
@@ -106,7 +106,7 @@ class ProduceSession:
         reader.add_done_callback(lambda _task: self._wake_writer())
 
     def stop_reading(self) -> None:
-        """The node stops. What was read is still answered."""
+        """Stops reading at shutdown. Accepted requests are still answered."""
         if self.reader is not None and not self.reader.done():
             self.refusal = RequestRefused(
                 "NODE_DRAINING", "the node is shutting down: send through another one"

@@ -1,7 +1,7 @@
-"""What a node says about itself to balancers and tools: gRPC health, and reflection.
+"""Serves gRPC health checks and reflection.
 
-`` = the process is up. `quorumq.v1.MessagingService` = it sees a leader of the controller, follows
-its decisions and holds no drain; the other services are the same.
+The empty service name is SERVING while the process runs. The named services are SERVING while the
+node knows the controller's leader, receives catalog updates and is not draining.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ _SERVICES = tuple(
 )
 _SERVING = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
-_LOOK_AGAIN_S = 1.0
+_RECHECK_S = 1.0
 
 
 class Health:
     def __init__(
         self, ready_delay_s: float = 0.0, is_node_ready: Callable[[], bool] = lambda: True
     ) -> None:
-        """`is_node_ready` is what a supervisor says of all its workers."""
+        """`is_node_ready` returns the supervisor's verdict on all workers of the node."""
         self._is_node_ready = is_node_ready
         self._ready_delay_s = ready_delay_s
         self._servicer = health.HealthServicer()
@@ -61,7 +61,7 @@ class Health:
     async def follow(
         self, cluster: Cluster, advertised: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """Say at any time what is so, from the cluster's founding on."""
+        """Keeps the health status up to date until it is cancelled."""
         await self._servicer.set("", _SERVING)
         await cluster.controller.shows(1)
         if advertised is not None:
@@ -69,14 +69,14 @@ class Health:
         delay_s = self._ready_delay_s
         while True:
             leader = cluster.leader_of(CONTROLLER_GROUP_ID)
-            is_well = leader is not None and cluster.follows_controller
-            if is_well and delay_s:
-                await self._say(False)
+            is_healthy = leader is not None and cluster.follows_controller
+            if is_healthy and delay_s:
+                await self._set_ready(False)
                 await asyncio.sleep(delay_s)
                 delay_s = 0.0
                 continue
-            await self._say(is_well)
-            await wait_at_most(_LOOK_AGAIN_S, cluster.leader_change(CONTROLLER_GROUP_ID, leader))
+            await self._set_ready(is_healthy)
+            await wait_at_most(_RECHECK_S, cluster.leader_change(CONTROLLER_GROUP_ID, leader))
 
     async def drain(self, *, delay_s: float = 0.0) -> None:
         """Reports from now on that the node is not ready.
@@ -84,12 +84,12 @@ class Health:
         If it was ready, this waits for `delay_s`, so that load balancers can withdraw it.
         """
         was_ready, self._draining = self.is_ready, True
-        await self._say(False)
+        await self._set_ready(False)
         if was_ready and delay_s:
             await asyncio.sleep(delay_s)
 
-    async def _say(self, is_well: bool) -> None:
-        self.is_ready = is_well and not self._draining
+    async def _set_ready(self, is_healthy: bool) -> None:
+        self.is_ready = is_healthy and not self._draining
         await self.publish()
 
     async def publish(self) -> None:

@@ -1,9 +1,8 @@
-"""Logs: one line an event, JSON for machines or text for people, on standard error.
+"""Writes one line per event to standard error, as JSON or text.
 
-Everything goes one way: cluster/ and libraries log through the standard library, which is routed
-through the same processors. Every line has the time, the level, the logger and this node's id.
-Neither bodies nor secrets are written: bytes are replaced by their length, and what is named like a
-secret by `***`.
+Messages of the standard `logging` module pass through the same processors. Every line has the time,
+level, logger and node id. Bodies and secrets are never written: bytes are replaced by their length,
+and fields with secret-like names by `***`.
 """
 
 from __future__ import annotations
@@ -20,8 +19,8 @@ from cluster.worker_names import name_workers
 
 _SECRET_WORDS = ("password", "secret", "token", "authorization", "credential", "private_key")
 _TEXT_LENGTH_MAX = 2_000
-# Of news that differ only in their numbers. A line takes 60 us, and elections of 10,000 partitions
-# would write as many.
+# This limits messages that differ only in their arguments. A line takes 60 us, and the elections of
+# 10,000 partitions would each write one.
 LIKE_LINES_MAX, LIKE_LINES_S = 100, 10
 
 
@@ -33,7 +32,7 @@ def configure(
     stream: TextIO | None = None,
     worker: int | None = None,
 ) -> None:
-    """For the whole process; again = anew."""
+    """Configures logging for the whole process, replacing any earlier configuration."""
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.stdlib.add_log_level,
@@ -54,7 +53,7 @@ def configure(
             _without_bodies,
             structlog.dev.ConsoleRenderer(
                 colors=False,
-                # The rich one prints local variables, and with them bodies.
+                # The default formatter prints local variables, which may hold bodies.
                 exception_formatter=structlog.dev.plain_traceback,
             ),
         ]
@@ -110,7 +109,7 @@ class _BurstFilter(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._seen: dict[str, tuple[float, int]] = {}  # since when, and how many
+        self._seen: dict[str, tuple[float, int]] = {}  # the start of the period, and a count
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno > logging.INFO or not record.args:

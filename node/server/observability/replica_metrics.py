@@ -1,12 +1,10 @@
-"""Metrics that are read from the replicas on a node: of its Raft groups, topics, subscriptions and
-partitions.
+"""Reads the metrics of Raft groups, topics, subscriptions and partitions from the local replicas.
 
-The number of time series is bounded: figures are per topic, for at most TOPICS_SHOWN_MAX topics
-(the rest are summed as topic="(others)"), and per partition only while this node holds at most
+The number of series is bounded. At most TOPICS_SHOWN_MAX topics have their own, and the rest are
+summed as topic="(others)". Partitions have series only while the node holds at most
 PARTITIONS_SHOWN_MAX of them.
 
-A node may have thousands of replicas, and a look at all of them takes a fifth of a second. So it
-looks at a few at a time, and everything else goes on in between.
+Reading thousands of replicas takes about 0.2 s, so it yields to the event loop regularly.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""What subscriptions have not settled, as metrics.
+"""Reports the backlogs of subscriptions as metrics.
 
-Figures are of the partitions led here, so that summing over nodes counts each once. At most
-SUBSCRIPTIONS_SHOWN_MAX subscriptions have series of their own, the rest are summed as "(others)". A
-node that leads very many partitions with very many subscriptions shows none: to look at all of them
-would take the processor from everything else.
+A node covers the partitions that it leads, so a sum over nodes counts each once. At most
+SUBSCRIPTIONS_SHOWN_MAX subscriptions have their own series, and the rest are summed as "(others)".
+Above PLACES_MAX a node reports none, because reading them would take too much CPU time.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from node.store.replica.local import LocalReplica
 from node.store.replica.progress import consumers_of, progress_of
 
 SUBSCRIPTIONS_SHOWN_MAX = 200
-PLACES_MAX = 10_000  # of a subscription in a partition
+PLACES_MAX = 10_000  # pairs of a subscription and a partition
 OTHERS = "(others)"
 
 # Named as in SubscriptionPartition of admin.proto.

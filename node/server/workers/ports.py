@@ -100,9 +100,8 @@ async def _read_preamble(connection: socket.socket) -> int:
             return 0
         if len(start) == PREAMBLE_BYTES:
             return connection.recv(PREAMBLE_BYTES)[-1]
-        await asyncio.sleep(
-            QUICK_RETRY_S
-        )  # The socket stays readable while the rest is in transit.
+        # The socket stays readable while the rest is in transit.
+        await asyncio.sleep(QUICK_RETRY_S)
 
 
 async def _readable(source: socket.socket) -> None:

@@ -45,8 +45,7 @@ class LinkCall(Protocol):
 
 class DispatcherRegistry:
     """Owns a dispatcher for each partition that this node leads, and drives their timers. It calls
-    `on_dead_letters` when a queue has dead letters to move, and `on_abandoned` on every tick for a
-    declared queue that is to be deleted."""
+    `on_dead_letters` when a queue has dead letters to move."""
 
     def __init__(
         self,
@@ -58,7 +57,6 @@ class DispatcherRegistry:
         on_dead_letters: Callable[[LocalReplica, QueueLeader], None],
     ) -> None:
         self._router = router
-        self.on_abandoned: Callable[[LocalReplica, QueueLeader], None] = lambda *_: None
         self.growth_order = GrowthOrder(router, tasks)
         self.budget = WorkBudget()
         self._context = DispatcherContext(
@@ -67,7 +65,6 @@ class DispatcherRegistry:
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairs = KeyedTasks(tasks, "repair")  # by group and entry, or 0 for derived rows
-        tasks.start(self._tick(), name="dispatchers")
 
     def dispatcher(self, group_id: int) -> Dispatcher:
         """Returns a partition's dispatcher. Raises NotLeader unless this node leads it."""
@@ -140,16 +137,19 @@ class DispatcherRegistry:
                 link.cancel()
                 writer.cancel()
 
-    async def _tick(self) -> None:
+    async def run(self, on_abandoned: Callable[[LocalReplica, QueueLeader], None]) -> None:
         """Drives the timeouts of all queues led here. This creates dispatchers for queues without
-        consumers too, because their sessions must end and their dead letters must move."""
+        consumers too, because their sessions must end and their dead letters must move.
+
+        It calls `on_abandoned` on every tick for a declared queue that is to be deleted.
+        """
         async for elapsed_ms in every(_TICK_S):
             for local in self._router.consumed():
                 if len(local.store.machine.queues):
                     dispatcher = self._dispatcher(local)
                     dispatcher.pass_time(elapsed_ms)
                     for leader in dispatcher.abandoned(elapsed_ms):
-                        self.on_abandoned(local, leader)
+                        on_abandoned(local, leader)
             for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
                 del self._dispatchers[group_id]
 

@@ -10,12 +10,10 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.unused import reap
-from node.log.produce.overflow import records_in
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.partition import commands
@@ -43,7 +41,7 @@ class BrokerCall:
 
 
 class QueueViews:
-    """Counts and purges queues, deletes abandoned ones, and guards full ones.
+    """Counts and purges queues, and deletes abandoned ones.
 
     The `name` in a purge request is the id of the queue's subscription.
     """
@@ -53,13 +51,11 @@ class QueueViews:
         router: PartitionRouter,
         dispatchers: DispatcherRegistry,
         declarations: QueueDeclarations,
-        dead_letters: DeadLetterRouter,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._dispatchers = dispatchers
         self._declarations = declarations
-        self._dead_letters = dead_letters
         self._deletions = KeyedTasks(tasks, "delete queue")
         self.count = router.offer("queue.count", CountQueueRequest, pb.QueueInfo, self._count)
         self.claim = router.offer("queue.claim", CountQueueRequest, pb.QueueInfo, self._claim)
@@ -68,29 +64,6 @@ class QueueViews:
         self.purge = router.offer(
             "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
         )
-        dispatchers.on_abandoned = self._delete_soon
-
-    def admit(self, local: LocalReplica, append: commands.Append) -> bool:
-        """Is the node's AppendGate."""
-        verdict = self._dispatchers.admit(local, append)
-        if isinstance(verdict, bool):
-            return verdict
-        leader, overflow = verdict
-        rules = leader.settings().rules
-        assert rules is not None
-        is_kept = rules.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
-        # The refusal aborts a transaction, none of whose records may appear anywhere.
-        is_kept = is_kept and append.transaction is None
-        names = self._dead_letters.names_of(leader.queue.subscription_id) if is_kept else None
-        if names is not None and rules.dead_letter_exchange is not None:
-            self._dead_letters.submit(
-                *names,
-                records_in(append)[: overflow.refused],
-                pb.DEATH_REASON_MAXLEN,
-                exchange=rules.dead_letter_exchange,
-                routing_key=rules.dead_letter_routing_key,
-            )
-        raise overflow.refusal()
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         """Returns the queue's leader once its counts are current. Raises RequestRefused."""
@@ -158,7 +131,7 @@ class QueueViews:
         leader.purged(spared_below)
         return pb.PurgeQueueResponse(purged_messages=reply.passed_records)
 
-    def _delete_soon(self, local: LocalReplica, leader: QueueLeader) -> None:
+    def delete_abandoned(self, local: LocalReplica, leader: QueueLeader) -> None:
         name, delete = leader.queue.subscription_id, partial(self._delete, local)
         self._deletions.start(name, lambda: reap("queue", {name: leader}, delete))
 

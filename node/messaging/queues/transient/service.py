@@ -67,6 +67,7 @@ class TransientQueues:
         *,
         spread: Callable[[], Awaitable[object]],
         spill_files: SpillFiles,
+        dead_letters: DeadLetterRouter,
     ) -> None:
         """`spread` returns when the other nodes route by this node's version of the catalog."""
         self.directory = TransientDirectory(objects.catalog)
@@ -74,8 +75,7 @@ class TransientQueues:
         self.spill = SpillStore(spill_files, counters, tasks)
         self.prepared = PreparedCopies(cluster, self.spill, self._is_gone)
         self.counters = counters
-        # The composition root sets this, because the router that it uses depends on this object.
-        self.dead_letters: DeadLetterRouter | None = None
+        self._dead_letters = dead_letters
         self._cluster = cluster
         self._router = router
         self._objects = objects
@@ -185,13 +185,12 @@ class TransientQueues:
 
     @property
     def has_dead_letter_room(self) -> bool:
-        return self.dead_letters is not None and self.dead_letters.has_room
+        return self._dead_letters.has_room
 
     def dead_letter(self, queue: InMemoryQueue, record: Record, reason: DeathReason) -> None:
-        assert self.dead_letters is not None, "the composition root sets it"
         config = queue.config
         has_key = config.HasField("dead_letter_routing_key")
-        self.dead_letters.submit(
+        self._dead_letters.submit(
             namespace_of(queue.key),
             queue.name,
             [record],

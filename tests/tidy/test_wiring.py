@@ -1,0 +1,49 @@
+"""Services receive their collaborators in their constructors.
+
+An attribute that is assigned from outside can make a lower layer call a higher one, which the
+import rules cannot see.
+"""
+
+import ast
+
+from tests.tidy.source import product_sources, snippet
+
+COMPOSITION_ROOT = ("node.server.broker", "node.server.node", "node.server.services")
+LATE_VALUES = ("cluster_id",)  # A node learns this only when it has found its cluster.
+
+
+def late_assignments(tree: ast.AST) -> list[str]:
+    """Returns the attributes of other objects that the code assigns."""
+    found = []
+    counters = [item.target for item in ast.walk(tree) if isinstance(item, ast.AugAssign)]
+    for item in ast.walk(tree):
+        if isinstance(item, ast.Attribute) and isinstance(item.ctx, ast.Store):
+            is_own = ast.unparse(item.value) == "self"
+            if not is_own and item not in counters and item.attr not in LATE_VALUES:
+                found.append(ast.unparse(item))
+        elif isinstance(item, ast.Name) and item.id == "setattr":
+            found.append(item.id)
+    return found
+
+
+def _named(body: list[ast.stmt], name: str) -> list[ast.ClassDef | ast.FunctionDef]:
+    definitions = (item for item in body if isinstance(item, ast.ClassDef | ast.FunctionDef))
+    return [item for item in definitions if item.name == name]
+
+
+def test_neither_the_root_nor_a_constructor_of_its_services_assigns_to_other_objects() -> None:
+    sources = {source.module: source for source in product_sources()}
+    found = [one for name in COMPOSITION_ROOT for one in late_assignments(sources[name].tree)]
+    for _, imported in sources["node.server.services"].imports:
+        module, _, name = imported.rpartition(".")
+        if module in sources:
+            for service in _named(sources[module].tree.body, name):
+                for constructor in _named(service.body, "__init__"):
+                    found += [f"{name}: {one}" for one in late_assignments(constructor)]
+    assert found == []
+
+
+def test_the_rule_can_fail() -> None:
+    for text in ("self._a.gate = g", "b = a.gate = g", "a.gate, b = g", "setattr(a, 'gate', g)"):
+        assert len(late_assignments(snippet(text).tree)) == 1, text
+    assert late_assignments(snippet("self._a = a = A(gate=b.gate)").tree) == []
