@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import click
 import uvloop
@@ -16,6 +17,7 @@ from node.cli.framework.target import resolve
 from quorumq import Client, QuorumqError
 
 _LOOKUP_TIMEOUT_S = 2.0
+_Names = Callable[[click.Context, Client, str], Awaitable[list[str]]]
 
 
 @click.command("completion")
@@ -38,46 +40,63 @@ def command(ctx: click.Context, shell: str) -> None:
     print(completion(ctx.find_root().command, {}, "quorumq", "_QUORUMQ_COMPLETE").source())
 
 
-def complete_topic(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        prefix = "" if "/" in incomplete else "default/"
-        found = await client.admin.list_topics()
-        return [_as_typed(topic.name).removeprefix(prefix) for topic in found]
+def _matching(names: _Names, ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def look_up() -> list[str]:
+        target = resolve(ctx.obj, interactive=False)
+        async with (
+            asyncio.timeout(_LOOKUP_TIMEOUT_S),
+            target.connect(timeout_s=_LOOKUP_TIMEOUT_S) as client,
+        ):
+            return await names(ctx, client, incomplete)
 
-    return _matching(ctx, names, incomplete)
-
-
-def complete_subscription(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        topic = ctx.params.get("topic")
-        stored = topic_candidates(topic)[0] if isinstance(topic, str) else ""
-        return [_as_typed(one.name) for one in await client.admin.list_subscriptions(stored)]
-
-    return _matching(ctx, names, incomplete)
+    try:
+        return sorted({name for name in uvloop.run(look_up()) if name.startswith(incomplete)})
+    except (QuorumqError, CommandFailed, TimeoutError, ValueError):
+        return []  # An error message would be printed into the line that is being edited.
 
 
-def complete_group(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        found = await client.admin.list_consumer_groups(name_contains=incomplete)
-        return [group.name for group in found]
-
-    return _matching(ctx, names, incomplete)
+def _completion(names: _Names) -> Callable[[click.Context, click.Parameter, str], list[str]]:
+    """Turns a query of the cluster into a completion callback for click."""
+    return partial(_matching, names)
 
 
-def complete_transaction(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        return [one.transaction_id for one in (await client.admin.list_transactions()).transactions]
+@_completion
+async def complete_topic(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
 
-    return _matching(ctx, names, incomplete)
+    prefix = "" if "/" in incomplete else "default/"
+    found = await client.admin.list_topics()
+    return [_as_typed(topic.name).removeprefix(prefix) for topic in found]
 
 
-def complete_transactional_id(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        found = await client.admin.list_transactions(prefix=incomplete, include_idle=True)
-        namespace = _namespace(ctx)
-        return [one.transactional_id for one in found.transactions if one.namespace == namespace]
+@_completion
+async def complete_subscription(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
 
-    return _matching(ctx, names, incomplete)
+    topic = ctx.params.get("topic")
+    stored = topic_candidates(topic)[0] if isinstance(topic, str) else ""
+    return [_as_typed(one.name) for one in await client.admin.list_subscriptions(stored)]
+
+
+@_completion
+async def complete_group(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
+
+    found = await client.admin.list_consumer_groups(name_contains=incomplete)
+    return [group.name for group in found]
+
+
+@_completion
+async def complete_transaction(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
+
+    return [one.transaction_id for one in (await client.admin.list_transactions()).transactions]
+
+
+@_completion
+async def complete_transactional_id(
+    ctx: click.Context, client: Client, incomplete: str
+) -> list[str]:
+
+    found = await client.admin.list_transactions(prefix=incomplete, include_idle=True)
+    namespace = _namespace(ctx)
+    return [one.transactional_id for one in found.transactions if one.namespace == namespace]
 
 
 def _as_typed(name: str) -> str:
@@ -86,28 +105,25 @@ def _as_typed(name: str) -> str:
     return given if name in topic_candidates(given) else name
 
 
-def complete_exchange(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        found = await client.routing.list_exchanges(namespace=_namespace(ctx), prefix=incomplete)
-        return [exchange.name for exchange in found if exchange.name]
+@_completion
+async def complete_exchange(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
 
-    return _matching(ctx, names, incomplete)
-
-
-def complete_queue(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        found = await client.routing.list_queues(namespace=_namespace(ctx), prefix=incomplete)
-        return [queue.name for queue in found]
-
-    return _matching(ctx, names, incomplete)
+    found = await client.routing.list_exchanges(namespace=_namespace(ctx), prefix=incomplete)
+    return [exchange.name for exchange in found if exchange.name]
 
 
-def complete_schedule(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        found = await client.schedules.list_schedules(namespace=_namespace(ctx), prefix=incomplete)
-        return [schedule.schedule_id for schedule in found]
+@_completion
+async def complete_queue(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
 
-    return _matching(ctx, names, incomplete)
+    found = await client.routing.list_queues(namespace=_namespace(ctx), prefix=incomplete)
+    return [queue.name for queue in found]
+
+
+@_completion
+async def complete_schedule(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
+
+    found = await client.schedules.list_schedules(namespace=_namespace(ctx), prefix=incomplete)
+    return [schedule.schedule_id for schedule in found]
 
 
 def _namespace(ctx: click.Context) -> str:
@@ -115,25 +131,7 @@ def _namespace(ctx: click.Context) -> str:
     return namespace if isinstance(namespace, str) else "default"
 
 
-def complete_user(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    async def names(client: Client) -> list[str]:
-        return [user.name for user in await client.security.list_users()]
+@_completion
+async def complete_user(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
 
-    return _matching(ctx, names, incomplete)
-
-
-def _matching(
-    ctx: click.Context, names: Callable[[Client], Awaitable[list[str]]], incomplete: str
-) -> list[str]:
-    async def look_up() -> list[str]:
-        target = resolve(ctx.obj, interactive=False)
-        async with (
-            asyncio.timeout(_LOOKUP_TIMEOUT_S),
-            target.connect(timeout_s=_LOOKUP_TIMEOUT_S) as client,
-        ):
-            return await names(client)
-
-    try:
-        return sorted({name for name in uvloop.run(look_up()) if name.startswith(incomplete)})
-    except (QuorumqError, CommandFailed, TimeoutError, ValueError):
-        return []  # An error message would be printed into the line that is being edited.
+    return [user.name for user in await client.security.list_users()]

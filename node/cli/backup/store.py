@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from node.cli.backup.errors import BackupFailed
+from node.store.storage.durability import sync_directory
 
 TEMPORARY = "tmp/"
 
@@ -61,7 +62,7 @@ class FolderStore:
             except OSError:
                 Path(temporary).unlink(missing_ok=True)
                 raise
-            _sync_folder(path.parent)
+            sync_directory(path.parent)
 
     def get(self, name: str) -> bytes | None:
         with self._reporting():
@@ -90,7 +91,7 @@ class FolderStore:
                 path.unlink()
             except FileNotFoundError:
                 return
-            _sync_folder(path.parent)
+            sync_directory(path.parent)
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
@@ -104,15 +105,7 @@ def _make_folder(path: Path) -> None:
     if not path.is_dir():
         _make_folder(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
-        _sync_folder(path.parent)
-
-
-def _sync_folder(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        sync_directory(path.parent)
 
 
 def _raise_unless_missing(error: OSError) -> None:

@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
+from functools import partial
+from typing import Any
 
 import click
 
@@ -64,18 +66,21 @@ def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
         raise failures.CommandFailed(error.reason, f"{error.message}. {hint}") from error
 
 
-@click.command("read")
-@click.argument("topic", shell_complete=complete_topic)
-@click.option(
+start_option = partial(
+    click.option,
     "--from",
     "start",
     callback=parse_start,
-    default="earliest",
     show_default=True,
     metavar="START",
     help="Start position: earliest, latest, an offset, an ISO 8601 time, or a relative time"
     " such as -1h.",
 )
+
+
+@click.command("read")
+@click.argument("topic", shell_complete=complete_topic)
+@start_option(default="earliest")
 @click.option(
     "--partition",
     "partitions",
@@ -93,12 +98,10 @@ def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
 @click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
 def command(
     topic: str,
-    start: Start,
     partitions: tuple[int, ...],
-    follow: bool,
     count: int | None,
-    by_created: bool,
     value_only: bool,
+    **given: Any,
 ) -> None:
     """Read records from TOPIC, by default from beginning to end.
 
@@ -112,10 +115,8 @@ def command(
         trouble: failures.CommandFailed | None = None
         reader = client.reader(
             topic,
-            start=start,
             partitions=partitions or None,
-            follow=follow,
-            by_created=by_created,
+            **given,
             max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings.timeout_s * 1000),
         )

@@ -15,7 +15,7 @@ from node.cli.framework.output import as_dict, record_dict, shown_time
 from node.cli.framework.session import current_output, parse_place, run
 from node.cli.messages.read import parse_start
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
-from quorumq import Client, Start
+from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND
 
@@ -107,13 +107,11 @@ def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
 def browse(
     topic: str,
     subscription: str,
-    partition: int | None,
     states: tuple[str, ...],
-    start: Start,
     key: str | None,
     header: str | None,
-    selector: str,
     count: int,
+    **given: Any,
 ) -> None:
     """List a queue's unsettled records without consuming them.
 
@@ -129,12 +127,10 @@ def browse(
         async for record in client.admin.browse_records(
             topic,
             subscription,
-            partition=partition,
-            start=start,
             states=[_STATES[state] for state in states],
             key=None if key is None else key.encode(),
             header=(name, value.encode() if equals else None) if header else None,
-            selector=selector,
+            **given,
         ):
             found.append(record)
             if len(found) == count:

@@ -17,7 +17,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
-from node.cli.messages.read import one_start_for_all, parse_start
+from node.cli.messages.read import one_start_for_all, parse_start, start_option
 from quorumq import Client, QuorumqError, Start
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
@@ -109,16 +109,7 @@ def command() -> None:
     help="queue: records are leased and settled individually. stream: records are consumed in"
     " order and positions are committed.",
 )
-@click.option(
-    "--from",
-    "start",
-    callback=parse_start,
-    default="latest",
-    show_default=True,
-    metavar="START",
-    help="Start position: earliest, latest, an offset, an ISO 8601 time, or a relative time"
-    " such as -1h.",
-)
+@start_option(default="latest")
 @click.option(
     "--message-groups",
     is_flag=True,
