@@ -9,12 +9,12 @@ from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
-from cluster.controller.plan import assign_groups
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
 from node.base.rpc.paging import page
 from node.log.partition_growth.driver import GrowthDriver
+from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess, full_limit
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import topic_config, topic_info
@@ -102,17 +102,8 @@ class AdminTopics:
         """Raises RequestRefused NOT_ENOUGH_NODES."""
         partitions = config.partitions if config.HasField("partitions") else 1
         factor = self._replication_factor(config)
-        try:
-            assignment = assign_groups(
-                self._access.catalog,
-                partitions=partitions,
-                replication_factor=factor,
-                rotation=self._access.catalog.numbers.next_topic,
-                homes=self._nodes(self._cluster.has_room),
-                alive=self._nodes(self._cluster.is_alive),
-            )
-        except ValueError as error:
-            raise RequestRefused("NOT_ENOUGH_NODES", str(error)) from error
+        rotation = self._access.catalog.numbers.next_topic
+        assignment = assign_replicas(self._cluster, partitions, factor, rotation)
         return t.CreateTopic(
             name=name,
             partitions=partitions,
@@ -150,10 +141,6 @@ class AdminTopics:
         if config.HasField("replication_factor"):
             return config.replication_factor
         return max(1, min(REPLICATION_FACTOR, self._access.catalog.active_machine_count()))
-
-    def _nodes(self, are_such: Callable[[int], bool]) -> frozenset[int]:
-        node_ids = (member.node_id for member in self._access.catalog.members())
-        return frozenset(filter(are_such, node_ids))
 
     async def _leaders(self, topic: Topic, deadline: Deadline) -> None:
         """Returns when every partition has one, or at the deadline."""

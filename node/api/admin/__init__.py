@@ -1,2 +1,1 @@
-"""AdminService, by job: topics.py, subscriptions.py, partitions.py, cluster.py, operations.py,
-leaders.py; service.py puts them together. limits.py: what GetCluster tells of limits."""
+"""Serves the administrative calls. `service` assembles them, and `calls` adds access rules."""

@@ -80,7 +80,7 @@ class AdminOperations:
         # The operation waits only for the replicas that topics are known to lack.
         await self._replication.raise_due(deadline)
         start = c.StartOperation(kind=OperationKind.ADD_NODE, node_id=request.node_id)
-        return pb.AddNodeResponse(operation=await self._start(lambda: start, deadline))
+        return pb.AddNodeResponse(operation=await self._start(start, deadline))
 
     async def _hello(
         self, request: pb.AddNodeRequest, member: Member | None, deadline: Deadline
@@ -122,7 +122,7 @@ class AdminOperations:
         if request.cancel:
             return pb.DrainNodeResponse(operation=await self._cancel(request.node_id, deadline))
         start = c.StartOperation(kind=OperationKind.DRAIN_NODE, node_id=request.node_id)
-        return pb.DrainNodeResponse(operation=await self._start(lambda: start, deadline))
+        return pb.DrainNodeResponse(operation=await self._start(start, deadline))
 
     async def _cancel(self, node_id: int, deadline: Deadline) -> pb.Operation:
         """The node takes part again. Of one that is removed already, only the operation ends.
@@ -176,7 +176,7 @@ class AdminOperations:
             force=force,
             incarnation=member.incarnation if member is not None else "",
         )
-        return pb.RemoveNodeResponse(operation=await self._start(lambda: start, deadline))
+        return pb.RemoveNodeResponse(operation=await self._start(start, deadline))
 
     async def _check_removable(self, member: Member, deadline: Deadline) -> None:
         """Of a node that is not drained. Raises RequestRefused NO_LEADER, OPERATION_CONFLICT."""
@@ -221,7 +221,7 @@ class AdminOperations:
             owner=topic.number,
             partition=request.partition,
         )
-        return pb.MoveReplicaResponse(operation=await self._start(lambda: start, deadline))
+        return pb.MoveReplicaResponse(operation=await self._start(start, deadline))
 
     async def redrive(self, request: pb.RedriveRequest, call: Call) -> pb.RedriveResponse:
         """Carried out by RedriveCoordinator. Raises RequestRefused: also when the source
@@ -263,7 +263,7 @@ class AdminOperations:
             arguments=encode_arguments(wanted),
             steps_total=steps_total,
         )
-        return pb.RedriveResponse(operation=await self._start(lambda: start, deadline))
+        return pb.RedriveResponse(operation=await self._start(start, deadline))
 
     async def _selected_topic(self, request: pb.RedriveRequest, deadline: Deadline) -> Topic:
         """Validates a selection and returns its dead-letter topic."""
@@ -337,10 +337,8 @@ class AdminOperations:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {node_id}")
         return member
 
-    async def _start(
-        self, make: Callable[[], c.StartOperation], deadline: Deadline
-    ) -> pb.Operation:
-        reply = await self._access.command(make, c.OperationStarted, deadline)
+    async def _start(self, start: c.StartOperation, deadline: Deadline) -> pb.Operation:
+        reply = await self._access.command(lambda: start, c.OperationStarted, deadline)
         return operation_message(self._operation(reply.operation_id))
 
     # --- watching --------------------------------------------------------------------------------

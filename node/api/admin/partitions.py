@@ -17,7 +17,7 @@ from node.store.metadata.public_rows import topic_info
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.workers import worker_of
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.messaging_pb2 import TIME_BY_APPENDED, StartPosition
+from quorumq.v1.messaging_pb2 import StartPosition
 
 OFFSET_QUERIES_MAX = 10_000
 # A partition without a leader does not keep the others' descriptions waiting longer.
@@ -141,9 +141,7 @@ class AdminPartitions:
         ]
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
-        for result in await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline):
-            if result.HasField("error"):
-                raise RequestRefused.from_error(result.error)
+        await self._offsets.resolve(topic, queries, deadline)
 
         async def ask(at: pb.PartitionOffset) -> pb.DeleteRecordsResponse:
             asked = pb.DeleteRecordsRequest(before=[at])
@@ -174,18 +172,10 @@ class AdminPartitions:
         size = page_size(request.page_size)
         topic = await self._access.topic(request.topic, None, deadline)
 
-        async def ask(partition: int, after: int, count: int) -> tuple[list[pb.ProducerInfo], int]:
-            wanted = pb.ListProducersRequest(page_size=count, page_token=str(after))
-            group_id = topic.group_ids[partition]
+        async def ask(group_id: int, token: str) -> tuple[list[pb.ProducerInfo], str]:
+            wanted = pb.ListProducersRequest(page_size=size, page_token=token)
             answer = await self._router.ask(group_id, self._views.producers, wanted, deadline)
-            return list(answer.producers), int(answer.next_page_token or 0)
+            return list(answer.producers), answer.next_page_token
 
-        found, token = await partition_page(
-            topic,
-            request.partition if request.HasField("partition") else None,
-            ask,
-            id_of=lambda producer: producer.producer_id,
-            size=size,
-            page_token=request.page_token,
-        )
+        found, token = await partition_page(topic, request, ask, lambda one: one.producer_id)
         return pb.ListProducersResponse(producers=found, next_page_token=token)

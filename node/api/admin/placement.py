@@ -10,11 +10,11 @@ from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import MemberState
-from cluster.controller.plan import assign_groups
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.log.topics import AdminTopics
+from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
@@ -89,17 +89,8 @@ class AdminPlacement:
             return placed
         catalog = self._access.catalog
         zones = {member.node_id: member.zone for member in catalog.members()}
-        try:
-            proposed = assign_groups(
-                catalog,
-                partitions=len(placed),
-                replication_factor=factor,
-                rotation=catalog.numbers.next_topic,
-                homes=frozenset(filter(self._cluster.has_room, zones)),
-                alive=frozenset(filter(self._cluster.is_alive, zones)),
-            )
-        except ValueError as error:
-            raise RequestRefused("NOT_ENOUGH_NODES", str(error)) from error
+        rotation = catalog.numbers.next_topic
+        proposed = assign_replicas(self._cluster, len(placed), factor, rotation)
         return [
             _filled(node_ids, proposed[at * factor : (at + 1) * factor], catalog, zones)
             for at, node_ids in enumerate(placed)

@@ -6,7 +6,7 @@ from cluster import features
 from node.api.admin.browsing import BYTES_MAX
 from node.api.admin.record_views import RecordViews
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.errors import bad_request
 from node.base.rpc.fan_out import ask_each
 from node.base.rpc.paging import page_size
 from node.delivery.selectors import check_selector
@@ -17,7 +17,7 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, TIME_BY_APPENDED, StartPosition
+from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, StartPosition
 
 CANCELS_MAX = 1_000
 BROWSE_S = 1.0
@@ -84,9 +84,7 @@ class AdminRecords:
         if start.HasField("offset"):
             return start.offset
         query = pb.OffsetQuery(partition=partition, start=start)
-        (result,) = await self._offsets.of_topic(topic, [query], TIME_BY_APPENDED, deadline)
-        if result.HasField("error"):
-            raise RequestRefused.from_error(result.error)
+        (result,) = await self._offsets.resolve(topic, [query], deadline)
         return result.offset
 
     async def cancel_records(

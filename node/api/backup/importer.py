@@ -11,13 +11,13 @@ from google.protobuf.message import DecodeError
 from cluster import features
 from cluster.api import Cluster, RaftRefused
 from cluster.controller import commands as c
-from cluster.controller.plan import assign_groups
 from node.api.backup.places import group_of
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.partition import commands
 from node.partition.commands import UNSTAMPED, Stamp
+from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.objects.commands import ImportObjects
@@ -197,18 +197,11 @@ class BackupImporter:
             raise RequestRefused("BAD_CONFIG", f"topic {topic.name}: {': '.join(wrong[0])}")
 
     def _create_command(self, request: pb.BeginRestoreRequest) -> r.CreateHiddenTopic:
-        topic, node_ids = request.topic, [member.node_id for member in self._catalog.members()]
-        try:
-            assignment = assign_groups(
-                self._catalog,
-                partitions=topic.partitions,
-                replication_factor=topic.replication_factor,
-                rotation=self._catalog.numbers.next_topic,
-                homes=frozenset(filter(self._cluster.has_room, node_ids)),
-                alive=frozenset(filter(self._cluster.is_alive, node_ids)),
-            )
-        except ValueError as error:
-            raise RequestRefused("NOT_ENOUGH_NODES", str(error)) from error
+        topic = request.topic
+        rotation = self._catalog.numbers.next_topic
+        assignment = assign_replicas(
+            self._cluster, topic.partitions, topic.replication_factor, rotation
+        )
         return r.CreateHiddenTopic(
             backup_id=request.backup_id,
             original_id=topic.topic_id,

@@ -27,6 +27,7 @@ from node.cli.backup.transfer import Pace, TransferProgress, for_each
 from node.cli.backup.translation import Translation
 from node.cli.backup.verify import verify
 from node.partition.machine import PartitionMachine
+from node.store.metadata.catalog import PRODUCER_ID_MARGIN
 from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.store.metadata.restore.commands import restore_mark
 from node.v1 import backup_pb2 as pb
@@ -35,8 +36,6 @@ from quorumq.v1.admin_pb2 import TopicConfig
 
 Row = TypeVar("Row", bound=Message)
 
-# The old cluster went on issuing producer ids after the backup. None of them is issued again.
-PRODUCER_ID_MARGIN = 1 << 32
 _AT_ONCE = 4
 _PAGE_BYTES, _PAGE_BATCHES, _PAGE_ROWS = 1 << 20, 1_000, 200
 _STALLS_MAX = 100

@@ -48,25 +48,17 @@ class AdminConsumers:
         deadline, size = Deadline.of(call), page_size(request.page_size)
         topic, row = await queue_subscription(self._access, request, deadline)
 
-        async def ask(partition: int, after: int, count: int) -> tuple[list[pb.LeaseInfo], int]:
+        async def ask(group_id: int, token: str) -> tuple[list[pb.LeaseInfo], str]:
             wanted = pb.ListLeasesRequest(
                 subscription=row.subscription_id,
                 session_id=request.session_id,
-                page_size=count,
-                page_token=str(after),
+                page_size=size,
+                page_token=token,
             )
-            group_id = topic.group_ids[partition]
             answer = await self._router.ask(group_id, self.views.leases, wanted, deadline)
-            return list(answer.leases), int(answer.next_page_token or 0)
+            return list(answer.leases), answer.next_page_token
 
-        found, token = await partition_page(
-            topic,
-            request.partition if request.HasField("partition") else None,
-            ask,
-            id_of=lambda lease: lease.lease_id,
-            size=size,
-            page_token=request.page_token,
-        )
+        found, token = await partition_page(topic, request, ask, lambda one: one.lease_id)
         range_count = 0
         for count, lease in enumerate(found):
             range_count += len(lease.ranges)
@@ -102,10 +94,8 @@ class AdminConsumers:
             group_id = topic.group_ids[partition]
             return await self._router.ask(group_id, self.views.release, asked[partition], deadline)
 
-        released = 0
-        for answer in await ask_each(list(asked), ask):
-            released += answer.released_records
-        return pb.ReleaseLeasesResponse(released_records=released)
+        answers = await ask_each(list(asked), ask)
+        return pb.ReleaseLeasesResponse(released_records=sum(a.released_records for a in answers))
 
     async def list_sessions(
         self, request: pb.ListSessionsRequest, call: Call

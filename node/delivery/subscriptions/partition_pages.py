@@ -1,4 +1,4 @@
-"""Lists of what partitions hold, in pages: by partition, then by an id that rises within it."""
+"""Lists items of partitions in pages, ordered by partition and then by id."""
 
 from __future__ import annotations
 
@@ -7,37 +7,32 @@ from typing import TypeVar
 
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import AT_ONCE_MAX, ask_all
-from node.base.rpc.paging import after_of, token_of
+from node.base.rpc.paging import after_of, page_size, token_of
 from node.store.metadata.partition_router import no_partition
 from node.store.metadata.topics.model import Topic
+from quorumq.v1.admin_pb2 import ListLeasesRequest, ListProducersRequest
 
 T = TypeVar("T")
 
-# (partition, id before the first, how many at most) -> those that follow, and the id that a next
-# page begins behind; 0 = there are no more.
-Ask = Callable[[int, int, int], Awaitable[tuple[list[T], int]]]
+# Takes a group id and a page token, and returns the items and the next token of one partition.
+# These tokens are the id of the last item, in decimal.
+Ask = Callable[[int, str], Awaitable[tuple[Sequence[T], str]]]
 
 
 async def partition_page(
     topic: Topic,
-    partition: int | None,
+    request: ListLeasesRequest | ListProducersRequest,
     ask: Ask[T],
-    *,
     id_of: Callable[[T], int],
-    size: int,
-    page_token: str,
 ) -> tuple[list[T], str]:
-    """Of one partition or all: up to `size` items behind the page before, and the token of the next
-    one. Raises RequestRefused: what a partition refused, PARTITION_NOT_FOUND, BAD_REQUEST."""
-    first, after = place_of(page_token)
-    if partition is not None and partition >= topic.partitions:
-        raise no_partition(topic, partition)
-    partitions = range(topic.partitions) if partition is None else [partition]
+    """Returns the requested page and the token of the next one. Raises RequestRefused."""
+    first, after = place_of(request.page_token)
+    partitions = chosen_partitions(topic, [request.partition] * request.HasField("partition"))
     rest = [number for number in partitions if number >= first]
     found: list[T] = []
 
-    async def ask_one(number: int) -> tuple[list[T], int]:
-        return await ask(number, after if number == first else 0, size)
+    async def ask_one(number: int) -> tuple[Sequence[T], str]:
+        return await ask(topic.group_ids[number], str(after if number == first else 0))
 
     for at in range(0, len(rest), AT_ONCE_MAX):
         asked = rest[at : at + AT_ONCE_MAX]
@@ -45,14 +40,14 @@ async def partition_page(
             if isinstance(answer, RequestRefused):
                 raise answer
             items, next_after = answer
-            room = size - len(found)
+            room = page_size(request.page_size) - len(found)
             if len(items) > room:
                 found += items[:room]
                 # Full before this partition: the next page begins with its first item.
                 return found, place_token(number, id_of(items[room - 1]) if room else 0)
             found += items
-            if next_after:
-                return found, place_token(number, next_after)
+            if int(next_after or 0):
+                return found, place_token(number, int(next_after))
     return found, ""
 
 
@@ -64,13 +59,12 @@ def chosen_partitions(topic: Topic, wanted: Sequence[int]) -> list[int]:
 
 
 def place_token(partition: int, after: int) -> str:
-    """The next page begins in this partition, behind this id."""
+    """Returns the token of the page that begins after this id in this partition."""
     return token_of(f"{partition}/{after}")
 
 
 def place_of(page_token: str) -> tuple[int, int]:
-    """The partition that the next page begins in, and behind which id. Raises RequestRefused
-    BAD_REQUEST."""
+    """Decodes a `place_token`. Raises BAD_REQUEST."""
     after = after_of(page_token)
     if after is None:
         return 0, 0

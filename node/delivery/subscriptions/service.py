@@ -15,17 +15,17 @@ from node.delivery.subscriptions.consumers import subscription_of
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
-from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.catalog_access import CatalogAccess, check_subscription_name
 from node.store.metadata.objects.group_records import group_members, refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import subscription_info
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, is_short_name
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.progress import progress_of
 from quorumq.channel import R
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.messaging_pb2 import TIME_BY_APPENDED, PartitionPosition, StartPosition
+from quorumq.v1.messaging_pb2 import PartitionPosition, StartPosition
 
 logger = logging.getLogger(__name__)
 
@@ -55,11 +55,7 @@ class AdminSubscriptions:
         """A repeat goes on where the first try stopped: the position of each partition is set
         once."""
         deadline = Deadline.of(call)
-        if not is_short_name(request.name):
-            raise RequestRefused(
-                "BAD_NAME",
-                f"{request.name!r} is not a subscription name: 1 to 200 characters of A-Za-z0-9._-",
-            )
+        check_subscription_name(request.name)
         settings.check(request.config, topic=request.topic)
         settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())
         await self._ensure_version(request.config)
@@ -126,9 +122,7 @@ class AdminSubscriptions:
         if not start.offset:
             return
         queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
-        for result in await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline):
-            if result.HasField("error"):
-                raise RequestRefused.from_error(result.error)
+        await self._offsets.resolve(topic, queries, deadline)
 
     async def _ensure_version(self, config: pb.SubscriptionConfig) -> None:
         """Nodes of older software would ignore these settings. Raises RequestRefused."""
@@ -235,10 +229,7 @@ class AdminSubscriptions:
         topic, row = await subscription_of(self._access, request, deadline)
         await refuse_active_group(self._access, topic, row)
         queries = _seek_queries(request, topic)
-        results = await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline)
-        for result in results:
-            if result.HasField("error"):
-                raise RequestRefused.from_error(result.error)
+        results = await self._offsets.resolve(topic, queries, deadline)
 
         async def ask(result: pb.OffsetResult) -> PartitionPosition:
             seek = pb.SeekRequest(

@@ -16,7 +16,6 @@ from contextlib import suppress
 from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
-from cluster.controller.plan import assign_groups
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.leading import while_leading
@@ -25,6 +24,7 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.partition_growth.subscriptions import AddedSubscriptions
 from node.partition.commands import FenceSlotMap, SlotMapFenced
+from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess, full_limit, public_reason
 from node.store.metadata.partition_router import PartitionRouter, propose, topic_deleted
 from node.store.metadata.topics import commands as t
@@ -98,18 +98,10 @@ class GrowthDriver:
 
     def _assignment(self, topic: Topic, partitions: int) -> tuple[int, ...]:
         """Chooses nodes for the added partitions. The catalog refuses too few of them."""
-        catalog = self._access.catalog
-        node_ids = [member.node_id for member in catalog.members()]
+        added, rotation = max(0, partitions - topic.partitions), topic.number + topic.partitions
         try:
-            return assign_groups(
-                catalog,
-                partitions=max(0, partitions - topic.partitions),
-                replication_factor=topic.replication_factor,
-                rotation=topic.number + topic.partitions,
-                homes=frozenset(filter(self._cluster.has_room, node_ids)),
-                alive=frozenset(filter(self._cluster.is_alive, node_ids)),
-            )
-        except ValueError:
+            return assign_replicas(self._cluster, added, topic.replication_factor, rotation)
+        except RequestRefused:
             return ()
 
     def _wake(self) -> None:

@@ -59,6 +59,16 @@ class Offsets:
         response = await self._router.ask(group_id, self._find, request, deadline)
         return list(response.results)
 
+    async def resolve(
+        self, topic: Topic, queries: Sequence[admin.OffsetQuery], deadline: Deadline
+    ) -> list[admin.OffsetResult]:
+        """Is like `of_topic` by append time, but raises the first partition's error."""
+        results = await self.of_topic(topic, queries, pb.TIME_BY_APPENDED, deadline)
+        for result in results:
+            if result.HasField("error"):
+                raise RequestRefused.from_error(result.error)
+        return results
+
     async def of_topic(
         self,
         topic: Topic,

@@ -22,7 +22,8 @@ from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
 from node.store.metadata.topics.model import TopicCounters
 
-_FORGOTTEN_PRODUCERS_MAX = 1 << 32
+# A restored or salvaged catalog skips this many producer ids, which may have been issued since.
+PRODUCER_ID_MARGIN = 1 << 32
 _FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
 
 
@@ -73,7 +74,7 @@ class TopicCatalog(RoutingTables, Catalog):
 
     def skip_forgotten_ids(self) -> None:
         """A new producer or subscription would otherwise inherit the state of a forgotten one."""
-        self.take_number("next_producer_id", _FORGOTTEN_PRODUCERS_MAX, of=TopicCounters)
+        self.take_number("next_producer_id", PRODUCER_ID_MARGIN, of=TopicCounters)
         self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:

@@ -56,6 +56,12 @@ _PUBLIC_REASONS: dict[str, str] = {
 }
 
 
+def check_subscription_name(name: str) -> None:
+    if not is_short_name(name):
+        text = f"{name!r} is not a subscription name: 1 to 200 characters of A-Za-z0-9._-"
+        raise RequestRefused("BAD_NAME", text)
+
+
 def public_reason(reason: str) -> str:
     return _PUBLIC_REASONS.get(reason, str(reason))
 
@@ -117,11 +123,7 @@ class CatalogAccess:
         self, topic_name: str, name: str, subscription_id: str | None, deadline: Deadline
     ) -> tuple[Topic, Subscription]:
         """Works like `topic` for a subscription. A different id also raises TOPIC_REPLACED."""
-        if not is_short_name(name):
-            raise RequestRefused(
-                "BAD_NAME",
-                f"{name!r} is not a subscription name: 1 to 200 characters of A-Za-z0-9._-",
-            )
+        check_subscription_name(name)
         full = full_name(topic_name)
         is_fresh = await self.fresh(deadline)
         return found(

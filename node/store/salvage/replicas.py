@@ -109,8 +109,9 @@ class Replicas:
             return  # The data belongs to a former replica, which the node will delete.
         engine.open_batch().put(identity_key, identity)
         assert group is not None
+        stored = StoredReplica(engine, group_id)
         loss = salvage_partition(
-            StoredReplica(engine, group_id),
+            stored,
             replica_id=replica_id,
             machine_version=group.machine_version,
             queues=[row.subscription_id for row in catalog.queues_of(group.owner)],
@@ -119,9 +120,10 @@ class Replicas:
         assert topic is not None
         name = f"{topic.name} {group.partition}"
         if loss is not None:
+            stored = StoredReplica(engine, group_id)  # It has been rewritten.
             self._rebuilt[replica_id] = loss.lost_entries
             self.findings += (f"{name}: {one}" for one in _describe(loss))
-        if (end := surviving_end(StoredReplica(engine, group_id))) is not None:
+        if (end := surviving_end(stored)) is not None:
             self._ends.append((*end, name))
 
     def ends(self) -> Iterator[str]:
