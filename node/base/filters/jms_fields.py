@@ -312,8 +312,6 @@ _JMS_HEADERS: dict[str, Callable[[pb.Record, _Details | None, int], object]] = {
     "JMSRedelivered": lambda _, __, count: count > 1,
     "JMSXDeliveryCount": lambda _, __, count: JavaInt(count),
 }
-# A selector that uses one of these can change its result when a record is delivered again.
-DELIVERY_IDENTIFIERS = frozenset({"JMSRedelivered", "JMSXDeliveryCount"})
 
 
 def _details_of(record: pb.Record) -> _Details | None:

@@ -84,10 +84,8 @@ class GrpcAdapter:
         function = handler.function
 
         async def behaviour(request: Any, context: _Context) -> Any:
-            self._enter()
             try:
-                self._check_cluster(context)
-                self._check_room()
+                self._admit(context)
                 return await function(await self._request(handler, request, context), context)
             except Exception as failure:  # becomes the call's status; bugs are logged there
                 status = self._status_of(failure)
@@ -102,10 +100,8 @@ class GrpcAdapter:
         function = handler.function
 
         async def behaviour(request: Any, context: _Context) -> None:
-            self._enter()
             try:
-                self._check_cluster(context)
-                self._check_room()
+                self._admit(context)
                 async with aclosing(
                     function(await self._request(handler, request, context), context)
                 ) as responses:
@@ -126,10 +122,8 @@ class GrpcAdapter:
         method, function = handler.method, handler.function
 
         async def behaviour(requests: AsyncIterator[bytes], context: _Context) -> None:
-            self._enter()
             try:
-                self._check_cluster(context)
-                self._check_room()
+                self._admit(context)
                 await function(self._all_decoded(method, requests), context)
                 return
             except Exception as failure:
@@ -174,20 +168,17 @@ class GrpcAdapter:
             seen = self._begun
             await asyncio.sleep(_QUIET_S)
 
-    def _enter(self) -> None:
+    def _admit(self, context: _Context) -> None:
+        """Counts a call, which the caller uncounts even if this rejects it."""
         self._begun += 1
         self._counters.calls_now += 1
-
-    def _check_cluster(self, context: _Context) -> None:
-        """Rejects a call that is addressed to another cluster. The header is optional."""
+        # Rejects a call that is addressed to another cluster. The header is optional.
         for name, expected in context.invocation_metadata() or ():
             if name == CLUSTER_ID_HEADER and expected and expected != self.cluster_id:
                 raise RequestRefused(
                     "WRONG_CLUSTER",
                     f"this node belongs to cluster {self.cluster_id}, not to {expected!s}",
                 )
-
-    def _check_room(self) -> None:
         if self._counters.calls_now > self._calls_max:
             self._counters.throttled_requests += 1
             raise RequestRefused(

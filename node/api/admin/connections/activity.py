@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -73,33 +73,23 @@ class OpenStream:
     counted_at: int = -1
 
 
+@dataclass(slots=True, eq=False)
 class ClientActivity:
     """Belongs to one connection, and reaches the API in the context of each of its calls."""
 
-    __slots__ = (
-        "delivered",
-        "groups",
-        "is_closed",
-        "leases",
-        "library",
-        "name",
-        "published",
-        "received_bytes",
-        "sent_bytes",
-        "sources",
-        "streams",
-        "user",
-    )
-
-    def __init__(self) -> None:
-        self.user = self.name = self.library = ""
-        self.is_closed = False  # Only the Redis adapter needs and sets this.
-        self.published = self.delivered = 0
-        self.received_bytes = self.sent_bytes = 0
-        self.streams: dict[OpenStream, None] = {}
-        self.groups: dict[str, str] = {}  # The values are member ids.
-        self.sources: dict[tuple[str, str], PolledSource] = {}  # least recently used first
-        self.leases: deque[PulledLease] | None = None  # An empty deque takes 760 bytes.
+    user: str = ""
+    name: str = ""
+    library: str = ""
+    is_closed: bool = False  # Only the Redis adapter needs and sets this.
+    published: int = 0
+    delivered: int = 0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    streams: dict[OpenStream, None] = field(default_factory=dict)
+    groups: dict[str, str] = field(default_factory=dict)  # The values are member ids.
+    # The least recently used source comes first.
+    sources: dict[tuple[str, str], PolledSource] = field(default_factory=dict)
+    leases: deque[PulledLease] | None = None  # An empty deque takes 760 bytes.
 
     def sent(self, delivery: wire.Delivery) -> None:
         batch = delivery.batch  # Each access copies it.
