@@ -17,7 +17,7 @@ from node.api.auth.scram import SHA_256, SHA_512, SaltedPassword
 from node.api.auth.scram_admin import scram_iterations
 from node.api.auth.service import SecurityAdmin
 from node.api.context import RequestContext
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import ignoring
 from node.store.metadata.security.model import (
     CONSUMER_GROUP_PREFIX,
     DEFAULT_PRINCIPAL,
@@ -119,17 +119,11 @@ class SecurityApi:
     ) -> None:
         """Makes a change that concerns a user, and creates the user without a password if it is
         missing. Kafka's tools give rights and credentials in any order."""
-        try:
+        with ignoring("USER_NOT_FOUND"):
             await change(request, context)
             return
-        except RequestRefused as refused:
-            if refused.reason != "USER_NOT_FOUND":
-                raise
-        try:
+        with ignoring("ALREADY_EXISTS"):
             await self.create_user(pb.CreateUserRequest(name=user), context)
-        except RequestRefused as refused:
-            if refused.reason != "ALREADY_EXISTS":
-                raise
         await change(request, context)
 
     async def _admit_reader(self, operation: str, context: RequestContext) -> None:

@@ -35,7 +35,7 @@ from node.api.queues.following import FollowingApi
 from node.api.queues.named_queues import NamedQueueApi
 from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.handle import QueueHandle
@@ -295,11 +295,8 @@ class DestinationApi:
         """Also gives the topic a queue for each subscriber whose patterns match it."""
         topic = await self._topic(name, context)
         for queue, subscriber in list(self.directory.lacking_member(context.namespace, name)):
-            try:
+            with ignoring("QUOTA"):  # The subscriber gets this error when it connects.
                 await self._add_member(queue, subscriber, name, context)
-            except RequestRefused as refused:
-                if refused.reason != "QUOTA":  # The subscriber gets this error when it connects.
-                    raise
         return topic
 
     async def open_subscriber(self, subscriber: Subscriber, context: RequestContext) -> NamedQueue:
@@ -495,13 +492,10 @@ class DestinationApi:
             if (topic := self.directory.topic(context.namespace, name)) is not None:
                 return topic
             resource = self.directory.topic_resource(context.namespace, name)
-            try:
+            with ignoring("ALREADY_EXISTS"):
                 await self._create_topic(
                     pb.CreateTopicRequest(name=resource, config=config), context
                 )
-            except RequestRefused as refused:
-                if refused.reason != "ALREADY_EXISTS":
-                    raise
         raise RequestRefused("OPERATION_CONFLICT", f"topic {name} cannot be created")
 
     async def _delete_unused_topic(

@@ -5,7 +5,8 @@ each reason means is told by proto/quorumq/v1/errors.proto, and to code by quoru
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
 
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -104,6 +105,16 @@ def reason_of(error: pb.Error) -> str:
 @cache
 def _reason_name(reason: pb.Reason) -> str:
     return pb.Reason.Name(reason).removeprefix("REASON_")
+
+
+@contextmanager
+def ignoring(*reasons: str) -> Iterator[None]:
+    """Suppresses a RequestRefused that has one of these reasons."""
+    try:
+        yield
+    except RequestRefused as refused:
+        if refused.reason not in reasons:
+            raise
 
 
 def bad_request(field: str, description: str) -> RequestRefused:

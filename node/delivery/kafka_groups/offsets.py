@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from cluster import features
 from cluster.controller.commands import Done
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused, of_reply
+from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused
 from node.partition.commands import (
     DAY_MS,
@@ -107,11 +107,8 @@ class GroupOffsets:
     async def delete(self, row: Subscription, deadline: Deadline) -> None:
         """The partitions drop their positions by themselves."""
         command = t.DeleteSubscription(subscription_id=row.subscription_id)
-        try:
+        with ignoring("SUBSCRIPTION_NOT_FOUND"):
             await self._access.command(lambda: command, Done, deadline)
-        except RequestRefused as refused:
-            if refused.reason != "SUBSCRIPTION_NOT_FOUND":
-                raise
 
     async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
         start = StartPosition()

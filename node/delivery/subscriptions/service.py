@@ -7,7 +7,7 @@ import logging
 from cluster import features
 from cluster.controller import commands as c
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
 from node.base.rpc.paging import page
@@ -202,12 +202,9 @@ class AdminSubscriptions:
         deadline = Deadline.of(call)
         topic, row = await self._named(request, deadline)
         command = t.DeleteSubscription(subscription_id=row.subscription_id)
-        try:
+        # It was there: a first try deleted it, whose answer was lost.
+        with ignoring("SUBSCRIPTION_NOT_FOUND"):
             await self._access.command(lambda: command, c.Done, deadline)
-        except RequestRefused as refused:
-            # It was there: a first try deleted it, whose answer was lost.
-            if refused.reason != "SUBSCRIPTION_NOT_FOUND":
-                raise
         forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
         within = Deadline(min(FORGET_S, deadline.left_s()))
         answers = await self._router.ask_all(topic.group_ids, self._views.forget, forget, within)
