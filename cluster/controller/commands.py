@@ -7,8 +7,9 @@ idempotent, as its docstring notes, or harmless when repeated.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import dataclass_transform
 
 from cluster import features
 from cluster.controller.model import MemberState, OperationKind, OperationState
@@ -52,8 +53,15 @@ class CatalogStamp:
 # ---------------------------------------------------------------------------------------- commands
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CatalogCommand:
+@dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
+class _Message:
+    """Makes each subclass a frozen dataclass with keyword-only fields."""
+
+    def __init_subclass__(cls) -> None:
+        dataclass(frozen=True, kw_only=True)(cls)
+
+
+class CatalogCommand(_Message):
     pass
 
 
@@ -75,7 +83,6 @@ class Announcement:
     is_retiring: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Found(CatalogCommand):
     """Founds the cluster. It is the first command, and is idempotent for the same `cluster_id`.
 
@@ -87,7 +94,6 @@ class Found(CatalogCommand):
     members: tuple[Announcement, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RegisterMember(CatalogCommand):
     """Adds a node, or updates its endpoints and versions. It is idempotent.
 
@@ -98,7 +104,6 @@ class RegisterMember(CatalogCommand):
     member: Announcement
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetMemberState(CatalogCommand):
     """Changes a machine's state, as the transitions in apply_members.py allow. It is idempotent."""
 
@@ -106,7 +111,6 @@ class SetMemberState(CatalogCommand):
     state: MemberState
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveMember(CatalogCommand):
     """Removes a machine with all its workers, or one worker other than worker 0. Unless `force` is
     set, the machine must be DRAINED, or the worker retiring, and neither may hold replicas.
@@ -120,7 +124,6 @@ class RemoveMember(CatalogCommand):
     force: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetDesiredReplicas(CatalogCommand):
     """Sets a group's desired state. It is idempotent.
 
@@ -135,14 +138,12 @@ class SetDesiredReplicas(CatalogCommand):
     learner_node_ids: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class NoteRecovery(CatalogCommand):
     """Records that a group is about to be recovered without its majority, and may lose records."""
 
     group_id: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ReplaceReplica(CatalogCommand):
     """Replaces a salvaged replica with a new, empty one on the same node. It is idempotent."""
 
@@ -150,7 +151,6 @@ class ReplaceReplica(CatalogCommand):
     replica_id: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ReportConfiguration(CatalogCommand):
     """A group leader's report of the configuration committed at `index`, its commit index.
 
@@ -167,21 +167,18 @@ class ReportConfiguration(CatalogCommand):
     learners: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetCatalogMachineVersion(CatalogCommand):
     """Raises the active machine version, which every member must support. It is idempotent."""
 
     version: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetFeatureLevel(CatalogCommand):
     """Raises the cluster's feature level, which every member must support. It is idempotent."""
 
     level: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class StartOperation(CatalogCommand):
     """Starts an operation, such as DrainNode, RemoveNode or MoveReplica, and takes its first step.
 
@@ -204,7 +201,6 @@ class StartOperation(CatalogCommand):
     arguments: bytes = b""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateOperation(CatalogCommand):
     """Updates an operation's progress. It is ignored once the operation has ended."""
 
@@ -214,7 +210,6 @@ class UpdateOperation(CatalogCommand):
     progress: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class FinishOperation(CatalogCommand):
     """Ends an operation. Cancelling a drain or removal makes the node ACTIVE. It is idempotent."""
 
@@ -227,15 +222,13 @@ class FinishOperation(CatalogCommand):
 # ----------------------------------------------------------------------------------------- replies
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CatalogReply:
+class CatalogReply(_Message):
     """`version` is the catalog version that includes the command's effect. To observe that effect
     on another node, wait until its catalog has reached this version."""
 
     version: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogRefused(CatalogReply):
     """The command was rejected and changed nothing.
 
@@ -247,17 +240,14 @@ class CatalogRefused(CatalogReply):
     message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Done(CatalogReply):
     pass
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Founded(CatalogReply):
     cluster_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class MemberRegistered(CatalogReply):
     cluster_id: str
     node_id: int
@@ -265,7 +255,6 @@ class MemberRegistered(CatalogReply):
     joined: bool  # the node, or this incarnation of it, is new
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredReplicas(CatalogReply):
     """The current desired state, in reply to SetDesiredReplicas and ReportConfiguration."""
 
@@ -275,7 +264,6 @@ class DesiredReplicas(CatalogReply):
     desired_learners: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class OperationStarted(CatalogReply):
     operation_id: str
     already_running: bool

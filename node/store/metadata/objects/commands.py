@@ -3,8 +3,6 @@ view, and each may be repeated."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.topics.commands import (
@@ -15,7 +13,6 @@ from node.store.metadata.topics.commands import (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PutObject(CatalogCommand):
     """Stores an object whose current revision is `revision`, where 0 means that there is none.
 
@@ -31,7 +28,6 @@ class PutObject(CatalogCommand):
     request_id: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteObject(CatalogCommand):
     """Deletes an object of this revision. Deleting a missing object succeeds."""
 
@@ -40,7 +36,6 @@ class DeleteObject(CatalogCommand):
     revision: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DeclareQueue(CatalogCommand):
     """Creates a queue's object, together with its topic and subscription, or changes nothing.
 
@@ -52,7 +47,6 @@ class DeclareQueue(CatalogCommand):
     subscription: CreateSubscription
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeQueue(CatalogCommand):
     """Applies all three changes or none."""
 
@@ -61,13 +55,11 @@ class ChangeQueue(CatalogCommand):
     subscription: AlterSubscription
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ImportObjects(CatalogCommand):
     """Adds the objects of a backup under new numbers and revisions, and replaces none."""
 
     objects: tuple[StoredObject, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectStored(CatalogReply):
     row: StoredObject

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from cluster.controller.commands import CatalogCommand
 from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
 from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import NamedProducer, TopicGrowth
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class CreateHiddenTopic(CatalogCommand):
     """Creates a topic that reserves its name, but that clients cannot see yet."""
 
@@ -21,7 +18,6 @@ class CreateHiddenTopic(CatalogCommand):
     growths: tuple[TopicGrowth, ...] = ()  # which determine the slot map
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class EndHiddenTopic(CatalogCommand):
     """Makes a hidden topic visible or deletes it. A visible topic is never deleted."""
 
@@ -29,7 +25,6 @@ class EndHiddenTopic(CatalogCommand):
     discards: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ImportRows(CatalogCommand):
     """Adds the rows that the catalog lacks, under new numbers, and replaces none.
 

@@ -3,20 +3,16 @@ STALE if its proposer had an outdated view."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PutExchange(CatalogCommand):
     """Creates an exchange, or replaces the `default_alternate` of an otherwise equal one."""
 
     exchange: StoredExchange
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DropExchange(CatalogCommand):
     """Deletes an exchange with the bindings from it and to it."""
 
@@ -24,7 +20,6 @@ class DropExchange(CatalogCommand):
     if_unused: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AddBindings(CatalogCommand):
     """Adds all bindings that are missing, or none.
 
@@ -36,12 +31,10 @@ class AddBindings(CatalogCommand):
     queue_objects: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DropBindings(CatalogCommand):
     numbers: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ImportTopology(CatalogCommand):
     """Adds the exchanges and bindings of a backup. It replaces none, and skips the bindings whose
     source or destination is missing."""
@@ -50,7 +43,6 @@ class ImportTopology(CatalogCommand):
     bindings: tuple[StoredBinding, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class TopologyChanged(CatalogReply):
     """`count` is the number of the command's exchanges or bindings that were added or removed."""
 

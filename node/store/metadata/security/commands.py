@@ -5,13 +5,12 @@ Each of them is answered with `Done` or a refusal, and may be repeated after a l
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 
 from cluster.controller.commands import CatalogCommand
 from node.store.metadata.security.model import AclRule, StoredQuota
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AddUser(CatalogCommand):
     """Creates a user. It is refused if a request with another id has taken the name."""
 
@@ -21,7 +20,6 @@ class AddUser(CatalogCommand):
     request_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeUser(CatalogCommand):
     """Replaces a user's password, its disabled flag, or both.
 
@@ -39,7 +37,6 @@ class ChangeUser(CatalogCommand):
     is_upgrade: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetVerifiers(CatalogCommand):
     """Replaces one or both of a user's verifiers, and removes an imported hash. A missing user is
     created if it gets a verifier."""
@@ -52,14 +49,12 @@ class SetVerifiers(CatalogCommand):
     request_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveUser(CatalogCommand):
     """Deletes a user with its tokens, ACL entries and quota, and frees its producer names."""
 
     number: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AddToken(CatalogCommand):
     """Stores a token, and deletes the expired tokens of the same user."""
 
@@ -71,28 +66,24 @@ class AddToken(CatalogCommand):
     signing_secret: str = field(default="", repr=False)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveToken(CatalogCommand):
     """Deletes a token if it exists."""
 
     token_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AddAcls(CatalogCommand):
     """Adds those of the rules that do not exist, all or none."""
 
     rules: tuple[AclRule, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveAcls(CatalogCommand):
     """Deletes those of the rules that exist."""
 
     rules: tuple[AclRule, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeQuota(CatalogCommand):
     """Copies the limits named in `limits` from `quota`. A quota without limits is deleted."""
 

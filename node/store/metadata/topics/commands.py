@@ -6,7 +6,6 @@ is either idempotent or harmless when repeated.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
 
 from cluster.controller.commands import CatalogCommand, CatalogReply
@@ -26,7 +25,6 @@ class TopicReason(StrEnum):
 # Commands
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class CreateTopic(CatalogCommand):
     """Creates a topic. A repeat with equal settings returns the existing one.
 
@@ -41,7 +39,6 @@ class CreateTopic(CatalogCommand):
     assignment: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AlterTopic(CatalogCommand):
     """Replaces the settings, and the replication factor unless it is 0, provided that
     `settings_version` is still current. A repeat changes nothing."""
@@ -52,7 +49,6 @@ class AlterTopic(CatalogCommand):
     replication_factor: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RaiseReplication(CatalogCommand):
     """Raises the replication factor of each topic that still has its entry of `settings_versions`,
     if the cluster allows it. A repeat changes nothing."""
@@ -62,7 +58,6 @@ class RaiseReplication(CatalogCommand):
     replication_factor: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class BeginGrowth(CatalogCommand):
     """Notes that the topic is to have this many partitions, unless it has them or is growing.
 
@@ -74,7 +69,6 @@ class BeginGrowth(CatalogCommand):
     assignment: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class FinishGrowth(CatalogCommand):
     """Adds the pending partitions, once all others are fenced for `partition_epoch`. A repeat
     changes nothing."""
@@ -85,14 +79,12 @@ class FinishGrowth(CatalogCommand):
     assignment: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteTopic(CatalogCommand):
     """Deletes a topic with its groups. A repeat succeeds."""
 
     topic_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class CreateSubscription(CatalogCommand):
     """Creates a subscription. A repeat with equal kind and settings returns the existing one."""
 
@@ -103,41 +95,35 @@ class CreateSubscription(CatalogCommand):
     start: bytes = b""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AlterSubscription(CatalogCommand):
     subscription_id: str
     settings_version: int
     settings: bytes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteSubscription(CatalogCommand):
     """Deletes a subscription. A repeat is refused with SUBSCRIPTION_NOT_FOUND."""
 
     subscription_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetIdleMarks(CatalogCommand):
     """Stores the marks of the subscriptions that still exist. An empty digest removes a mark."""
 
     marks: tuple[IdleMark, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AllocateProducerIds(CatalogCommand):
     """Allocates a block of ids to one node. A repeat allocates another, and wastes the first."""
 
     count: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AdvanceVersion(CatalogCommand):
     """Raises the catalog version and changes nothing else. It is never proposed: `quorumq migrate`
     writes it in place of a command that no longer exists."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class OpenNamedProducer(CatalogCommand):
     """Returns the name's producer id and increments its epoch. A repeat harmlessly does so again.
 
@@ -153,13 +139,11 @@ class OpenNamedProducer(CatalogCommand):
 # Replies
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class TopicCreated(CatalogReply):
     topic_id: str
     already_existed: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class TopicAltered(CatalogReply):
     """`operation_id` is empty unless replicas have to be moved."""
 
@@ -167,24 +151,20 @@ class TopicAltered(CatalogReply):
     operation_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SubscriptionCreated(CatalogReply):
     subscription_id: str
     already_existed: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SubscriptionAltered(CatalogReply):
     settings_version: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ProducerIdsAllocated(CatalogReply):
     first: int
     count: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class NamedProducerOpened(CatalogReply):
     producer_id: int
     epoch: int
