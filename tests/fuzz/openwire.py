@@ -32,7 +32,6 @@ from node.protocols.activemq.openwire.bodies import BODY_TYPES, set_body
 from node.protocols.activemq.openwire.command_codec import decode_frame, encode_frame, write_nested
 from node.protocols.activemq.openwire.connection import OpenWireConnection
 from node.protocols.activemq.openwire.errors import JmsError, MalformedFrame
-from node.protocols.activemq.openwire.inflations import Inflations
 from node.protocols.activemq.openwire.primitive_maps import read_map, write_map
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
@@ -147,7 +146,7 @@ class _Loopback:
 
 class _LoopbackServer(ProtocolServer):
     def new_connection(self) -> OpenWireConnection:
-        return OpenWireConnection(self, cast("Any", _Loopback()), Inflations())
+        return OpenWireConnection(self, cast("Any", _Loopback()))
 
 
 async def _anyone(operation: str, context: RequestContext) -> Ticket:

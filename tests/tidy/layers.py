@@ -63,7 +63,10 @@ RESTRICTED = {
     "node.protocols": ("node.api", "node.base", "node.v1", "cluster.tasks", *_TLS, "quorumq"),
     "node.store.storage": ("node.base", "node.v1", "cluster.interfaces", "cluster.tasks"),
     "node.store.replica": (
-        *_each("node", "store.storage base.background base.counters base.records partition v1"),
+        *_each(
+            "node",
+            "store.storage base.background base.counters base.records base.work partition v1",
+        ),
         *("quorumq.v1", *_CLUSTER_API),
     ),
     "node.testing": ("node.local_cluster", "quorumq"),

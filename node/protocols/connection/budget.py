@@ -8,6 +8,7 @@ from typing import Protocol
 
 from node.api.auth.shares import UserShares
 from node.base.background.timing import every
+from node.protocols.connection.inflations import Inflations
 from node.protocols.connection.request_pools import Requester, RequestPools
 from node.protocols.connection.reservations import BodyReservations
 from node.protocols.connection.transit_bytes import TransitBytes
@@ -37,6 +38,7 @@ class MemoryBudget:
         self.sending = TransitBytes(SENDING_BYTES_MAX)
         self.requests = RequestPools()
         self.bodies = BodyReservations()
+        self.inflations = Inflations()
         self.connections: dict[BudgetedConnection, None] = {}
         self._scarce_input_bytes = receiving_bytes_max // 4
         self._large_output_bytes = large_output_bytes

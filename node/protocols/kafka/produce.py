@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -19,6 +19,8 @@ from node.api.topics.log_writing import AppendTarget, SelfFencedSequence
 from node.api.transactions.fenced import ProducerEpoch
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
+from node.protocols.connection.inflations import Inflations
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder
 from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
@@ -35,8 +37,8 @@ from node.protocols.kafka.routes import CloseConnection, KafkaModule, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
 from node.v1 import wire_pb2 as wire
 
-# Each batch that is being decoded can hold a few times the topic's batch_bytes_max.
-DECODING_MAX = 2
+# The size of a request accounts for batches that transcoding enlarges by up to this factor.
+_GROWTH_MAX = 4
 _TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 1_000, int(HOLD_S * 1000)
 _FIRST_SERVED_VERSION, _FIRST_ZSTD_VERSION = 3, 7
 # From this version on, a batch adds its partition to its transaction (KIP-890).
@@ -62,7 +64,7 @@ class _PendingBatch:
     key: PartitionKey
     sequence: SelfFencedSequence | None = None
     target: AppendTarget | None = None
-    batch: bytes = b""
+    data: bytes = b""  # A resend transcodes it again, because the result may be far larger.
     answered: asyncio.Future[wire.ProduceResponse] | None = None
     base_offset: int = -1
     code: KafkaCode = KafkaCode.NONE
@@ -94,12 +96,12 @@ _HeldBatch = tuple[_PendingBatch, bytes, KafkaBatchHeader]
 class KafkaProduce(KafkaModule):
     """Stores every batch durably before it responds, whatever `acks` is."""
 
-    def __init__(self, api: BrokerApi) -> None:
+    def __init__(self, api: BrokerApi, inflations: Inflations) -> None:
         self._api = api.log_writing
         self._transactions = api.transactions.fenced
         # Requests can still start after their connection has closed, so the keys are weak.
         self._orders: WeakKeyDictionary[asyncio.Future[None], ProduceOrder] = WeakKeyDictionary()
-        self._decoding = asyncio.Semaphore(DECODING_MAX)
+        self._inflations = inflations
         self._unyielded_bytes = 0
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -130,7 +132,7 @@ class KafkaProduce(KafkaModule):
                 raise CloseConnection(f"a batch with acks=0 failed with {call.first_error.name}")
             return None
         if call.first_error and call.version >= _FIRST_RECORD_ERRORS_VERSION:
-            await self._name_invalid_records(request, topics)
+            await self._name_invalid_records(call, request, topics)
         responses = [
             _TopicResponse(
                 name=topic.name, partition_responses=await call.rows(map(_response, batches))
@@ -223,17 +225,31 @@ class KafkaProduce(KafkaModule):
     async def _queue(
         self, call: KafkaCall, pending: _PendingBatch, data: bytes, header: KafkaBatchHeader
     ) -> None:
-        target = pending.target
+        pending.answered = await self._append(call, pending, data, header, pending.sequence)
+        if pending.sequence is not None:
+            pending.data = data
+
+    async def _append(
+        self,
+        call: KafkaCall,
+        pending: _PendingBatch,
+        data: bytes,
+        header: KafkaBatchHeader,
+        sequence: SelfFencedSequence | None,
+    ) -> asyncio.Future[wire.ProduceResponse]:
+        """A batch that has grown keeps its reservation until its partition's budget counts it."""
+        target, user = pending.target, call.context.principal.name
         assert target is not None
-        async with self._decoding:
+        may_be_large = header.attributes & CODEC_MASK or len(data) > LARGE_BODY_BYTES
+        async with self._inflations.reserved(user) if may_be_large else nullcontext():
             decoder = KafkaBatchDecoder(data, header)
             for size in decoder.steps(target.limits.batch_bytes_max):
                 await self._yield_after(size)
             batch = decoder.batch
             del decoder
-        pending.answered = await self._api.append(target, batch, pending.sequence, call.context)
-        if pending.sequence is not None:
-            pending.batch = batch
+            if len(batch) > max(LARGE_BODY_BYTES, _GROWTH_MAX * len(data)):
+                return await self._api.append(target, batch, sequence, call.context)
+        return await self._api.append(target, batch, sequence, call.context)
 
     async def _yield_after(self, size: int) -> None:
         self._unyielded_bytes += size
@@ -261,13 +277,18 @@ class KafkaProduce(KafkaModule):
             call.fail(pending.code)
         order.record(key, sequence, pending.code)
 
-    async def _name_invalid_records(self, request: Any, topics: list[list[_PendingBatch]]) -> None:
+    async def _name_invalid_records(
+        self, call: KafkaCall, request: Any, topics: list[list[_PendingBatch]]
+    ) -> None:
         """Decodes the refused batches again, so that valid ones pay nothing for these details."""
         room = RECORD_ERRORS_MAX
         for topic, batches in zip(request.topic_data, topics, strict=True):
             for data, pending in zip(topic.partition_data, batches, strict=True):
                 if room and pending.code in _RECORD_FAULTS and pending.target is not None:
-                    faults = await self._faults(bytes(data.records), pending.target.limits, room)
+                    async with self._inflations.reserved(call.context.principal.name):
+                        faults = await self._faults(
+                            bytes(data.records), pending.target.limits, room
+                        )
                     pending.name_records(faults)
                     room -= len(faults)
 
@@ -276,26 +297,25 @@ class KafkaProduce(KafkaModule):
         faults: dict[int, str] = {}
         if len(data) > limits.record_bytes_max:
             return faults  # The batch was refused for its own size, without being decoded.
-        async with self._decoding:
-            with suppress(KafkaRefused):  # The error message describes a fault of the whole batch.
-                decoder = KafkaBatchDecoder(data, parse_header(data))
-                for size in decoder.decompression(limits.batch_bytes_max):
-                    await self._yield_after(size)
-                for index, (size, fault) in enumerate(decoder.examine(limits)):
-                    if fault is not None:
-                        faults[index] = str(fault)
-                    if len(faults) == count_max:
-                        break
-                    await self._yield_after(_EXAMINED_BYTE_COST * size + _EXAMINED_RECORD_BYTES)
+        with suppress(KafkaRefused):  # The error message describes a fault of the whole batch.
+            decoder = KafkaBatchDecoder(data, parse_header(data))
+            for size in decoder.decompression(limits.batch_bytes_max):
+                await self._yield_after(size)
+            for index, (size, fault) in enumerate(decoder.examine(limits)):
+                if fault is not None:
+                    faults[index] = str(fault)
+                if len(faults) == count_max:
+                    break
+                await self._yield_after(_EXAMINED_BYTE_COST * size + _EXAMINED_RECORD_BYTES)
         await self._yield_after(RUN_BYTES)
         return faults
 
     async def _resend(
         self, call: KafkaCall, pending: _PendingBatch, sequence: SelfFencedSequence
     ) -> wire.ProduceResponse:
-        assert pending.target is not None
         call.limit_time(_TIMEOUT_MS_MAX)
-        return await (await self._api.append(pending.target, pending.batch, sequence, call.context))
+        data = pending.data
+        return await (await self._append(call, pending, data, parse_header(data), sequence))
 
 
 def _check_request(request: Any) -> None:

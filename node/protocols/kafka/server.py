@@ -51,7 +51,7 @@ class KafkaServer(ProtocolServer):
             AclRequests(parts),
             ScramRequests(parts),
             QuotaRequests(parts),
-            KafkaProduce(api),
+            KafkaProduce(api, budget.inflations),
             KafkaFetch(api.log_reading, api.work),
             KafkaLogOffsets(api),
             KafkaCoordinators(parts),

@@ -1,10 +1,16 @@
 """Tests the order and the idempotence of Kafka's Produce."""
 
 import asyncio
+import random
 
 import pytest
+import zstandard
 from kafka.protocol.admin import DeleteTopicsRequest
 
+from node.api.topics.log_writing import LogWritingApi
+from node.protocols.connection.inflations import USER_INFLATIONS_MAX
+from node.protocols.kafka.batches.batch_format import HEADER_BYTES, framed, parse_header
+from node.protocols.kafka.batches.decompression import KafkaCodec
 from tests.simulation.kafka.harness import simulate
 from tests.simulation.kafka.records import (
     TOPIC,
@@ -146,3 +152,30 @@ def test_no_false_gap_and_no_duplicate_under_faults(seed):
         assert await read_all(cluster.connect(leader)) == [b"%d" % n for n in range(count)]
 
     simulate(scenario, seed=seed)
+
+
+def test_batches_that_grow_keep_their_reservation_until_they_are_queued(monkeypatch):
+    # The repetitions lie beyond the window with which the node compresses.
+    plain = batch_of(random.Random(1).randbytes(700_000) * 6)
+    header = parse_header(plain)._replace(attributes=KafkaCodec.ZSTD)
+    batch = framed(0, header, zstandard.compress(plain[HEADER_BYTES:], 7))
+    append, sizes, has_room = LogWritingApi.append, [], asyncio.Event()
+
+    async def waiting(api, target, batch, *rest):
+        if len(batch) > 1_000:
+            sizes.append(len(batch))
+            await has_room.wait()
+        return await append(api, target, batch, *rest)
+
+    async def scenario(cluster):
+        await cluster.connect().create_topic(TOPIC, configs={"max.message.bytes": "5000000"})
+        sent = [produce(cluster.connect(), batch) for _ in range(USER_INFLATIONS_MAX + 1)]
+        await asyncio.sleep(1)
+        assert min(sizes) > 5 * len(batch)
+        assert len(sizes) == USER_INFLATIONS_MAX
+        assert await produce(cluster.connect(), batch_of(b"small")) == 0
+        has_room.set()
+        assert sorted(await asyncio.gather(*sent)) == [1, 2, 3]
+
+    monkeypatch.setattr(LogWritingApi, "append", waiting)
+    simulate(scenario, nodes=1)

@@ -36,7 +36,6 @@ from node.protocols.activemq.openwire.errors import (
     whole_text,
 )
 from node.protocols.activemq.openwire.frame_input import MESSAGE_TYPES, FrameInput
-from node.protocols.activemq.openwire.inflations import Inflations
 from node.protocols.activemq.openwire.link import Asked, Peer
 from node.protocols.activemq.openwire.message_codec import COMMAND_HEAD
 from node.protocols.activemq.openwire.negotiation import WireFormat, negotiate
@@ -67,13 +66,11 @@ _ACK = c.MessageAck.TYPE
 class OpenWireConnection(ClientConnection):
     """Implements `Link`."""
 
-    def __init__(
-        self, server: ProtocolServer, destinations: Destinations, inflations: Inflations
-    ) -> None:
+    def __init__(self, server: ProtocolServer, destinations: Destinations) -> None:
         self._input = FrameInput(self._take_frame, self._refuse_large)
         super().__init__(server, self._input, "OpenWireConnect")
         self.work = server.node.api.work
-        self._destinations, self._inflations = destinations, inflations
+        self._destinations = destinations
         self._requests = server.counted.requests
         self._format: WireFormat | None = None
         self._conversation: Conversation | None = None
@@ -237,7 +234,7 @@ class OpenWireConnection(ClientConnection):
         return self._conversation is not None and self._conversation.peer.fails_over
 
     def inflating(self) -> AbstractAsyncContextManager[None]:
-        return self._inflations.reserved(self.account)
+        return self.budget.inflations.reserved(self.account)
 
     def charge(self, work: int) -> None:
         self._input.work_left -= work

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.openwire.connection import LOGIN_S_MAX, OpenWireConnection
-from node.protocols.activemq.openwire.inflations import Inflations
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.output import LARGE_OUTPUT_BYTES
@@ -23,10 +22,9 @@ class OpenWireServer(ProtocolServer):
         )
         super().__init__("openwire", node, port, idle_s=LOGIN_S_MAX, budget=budget)
         self.destinations = Destinations(node, self.tasks)
-        self._inflations = Inflations()
 
     def new_connection(self) -> OpenWireConnection:
-        return OpenWireConnection(self, self.destinations, self._inflations)
+        return OpenWireConnection(self, self.destinations)
 
     def start_draining(self) -> None:
         """Closes each connection once its sends are answered, so that it fails over."""
