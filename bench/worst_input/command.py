@@ -12,6 +12,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from itertools import groupby
 from typing import Any
 
@@ -29,7 +30,7 @@ HOLD_MS_MAX = 100
 MODULES = tuple(module.name for module in pkgutil.iter_modules(inputs.__path__))
 _TIMEOUT_S = 300
 _AFTERMATH_S = 0.2  # Closing a connection has a cost too.
-_SHOWN_STACKS = 4
+_SHOWN_STACKS = 6
 
 
 def all_inputs() -> dict[str, Input]:
@@ -81,8 +82,12 @@ async def _measure_all(
     with tempfile.NamedTemporaryFile("w") as token:
         print(secrets.token_hex(), file=token, flush=True)
         secured = {"auth_mode": "required", "auth_root_token_file": token.name}
-        for (is_secured, _), names in groupby(sorted(chosen, key=node_of), node_of):
-            async with probed_node({**(secured if is_secured else {}), **settings}) as node:
+        for (is_secured, module), names in groupby(sorted(chosen, key=node_of), node_of):
+            defined = vars(importlib.import_module(f"{inputs.__name__}.{module}"))
+            async with (
+                defined.get("node_settings", lambda: nullcontext({}))() as own,
+                probed_node({**(secured if is_secured else {}), **own, **settings}) as node,
+            ):
                 for name in names:
                     yield {"input": name, **await _measure(node, chosen[name])}
 
@@ -118,4 +123,4 @@ def _text(line: Mapping[str, Any], with_stacks: bool) -> str:
         f"  {line['outcome'][: None if line['failed'] else 70]}"
     )
     stacks = line["stacks"].items() if with_stacks else ()
-    return "\n".join([text, *(f"    {count:>3} x {stack}" for stack, count in stacks)])
+    return "\n".join([text, *(f"    {ms:>3} ms {stack}" for stack, ms in stacks)])

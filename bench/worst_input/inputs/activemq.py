@@ -246,6 +246,10 @@ async def selector_with_most_operators(node: ProbedNode) -> str:
     return await _selected(node, "/queue/sums", selector, {})
 
 
+async def selector_with_most_signs(node: ProbedNode) -> str:
+    return await _selected(node, "/queue/signs", _alternatives(lambda _: "-" * 50 + "1=0"), {})
+
+
 # --- OpenWire
 
 

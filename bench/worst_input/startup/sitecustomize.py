@@ -23,7 +23,7 @@ from types import FrameType
 import uvloop
 
 _TICK_S = 0.002
-_SAMPLE_S = 0.02
+_SAMPLE_S = 0.008
 _SAMPLED_FRAMES = 6
 
 
@@ -31,9 +31,10 @@ class HoldProbe:
     def __init__(self, loop: uvloop.Loop, folder: Path) -> None:
         self._loop = loop
         self._used_s: dict[threading.Thread, float] = {}
-        self._samples: list[str] = []
+        self._samples: dict[str, int] = {}  # the CPU milliseconds that preceded each stack
+        self._sampled_at_s = 0.0
         self._collecting_s = 0.0
-        self._longest: tuple[float, float, list[str]] = (0.0, 0.0, [])
+        self._longest: tuple[float, float, dict[str, int]] = (0.0, 0.0, {})
         path = folder / f"{os.getpid()}.socket"
         path.unlink(missing_ok=True)
         self._listener = socket.socket(socket.AF_UNIX)
@@ -44,12 +45,12 @@ class HoldProbe:
     def _answer(self) -> None:
         if not self._used_s:
             gc.callbacks.append(self._time_collection)
-            signal.signal(signal.SIGVTALRM, self._sample)
-            signal.siginterrupt(signal.SIGVTALRM, False)
+            signal.signal(signal.SIGPROF, self._sample)
+            signal.siginterrupt(signal.SIGPROF, False)
             self._tick()
         self._end_iteration()
         hold_s, collecting_s, samples = self._longest
-        self._longest = (0.0, 0.0, [])
+        self._longest = (0.0, 0.0, {})
         report = {"hold_ms": round(1000 * hold_s), "gc_ms": round(1000 * collecting_s)}
         with self._listener.accept()[0] as connection, suppress(BrokenPipeError):
             connection.sendall(json.dumps({**report, "stacks": samples}).encode())
@@ -67,8 +68,9 @@ class HoldProbe:
         spent_s = sum(used - before.get(thread, used) for thread, used in self._used_s.items())
         if spent_s > self._longest[0]:
             self._longest = spent_s, self._collecting_s, self._samples
-        self._samples, self._collecting_s = [], 0.0
-        signal.setitimer(signal.ITIMER_VIRTUAL, _SAMPLE_S, _SAMPLE_S)
+        self._samples, self._collecting_s = {}, 0.0
+        self._sampled_at_s = time.thread_time()
+        signal.setitimer(signal.ITIMER_PROF, _SAMPLE_S, _SAMPLE_S)
 
     def _time_collection(self, phase: str, _details: object) -> None:
         self._collecting_s += time.thread_time() * (1 if phase == "stop" else -1)
@@ -76,7 +78,9 @@ class HoldProbe:
     def _sample(self, _number: int, frame: FrameType | None) -> None:
         frames = list(traceback.walk_stack(frame))[:_SAMPLED_FRAMES]
         places = (f"{os.path.basename(one.f_code.co_filename)}:{line}" for one, line in frames)
-        self._samples.append(" < ".join(places))
+        stack, now_s = " < ".join(places), time.thread_time()
+        spent_ms, self._sampled_at_s = round(1000 * (now_s - self._sampled_at_s)), now_s
+        self._samples[stack] = self._samples.get(stack, 0) + spent_ms
 
 
 def _install(folder: Path) -> None:
@@ -89,5 +93,5 @@ def _install(folder: Path) -> None:
 
 
 if _folder := os.environ.get("BENCH_PROBE_FOLDER"):
-    atexit.register(signal.setitimer, signal.ITIMER_VIRTUAL, 0)  # It would outlive its handler.
+    atexit.register(signal.setitimer, signal.ITIMER_PROF, 0)  # It would outlive its handler.
     _install(Path(_folder))

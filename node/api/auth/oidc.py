@@ -34,7 +34,7 @@ class OidcVerifier:
         self._options = options
         self._keys: dict[str, dict[str, Any]] = {}  # by key id
         self._fetching = asyncio.Lock()
-        # Anyone can present a JWT, so signatures must not occupy all threads.
+        # Anyone can present a JWT, so decoding must not occupy the event loop or all threads.
         self._decoding = asyncio.Lock()
         self._fetched_at = -math.inf
 
@@ -52,13 +52,12 @@ class OidcVerifier:
     async def verify(self, token: str) -> Principal:
         """Raises RequestRefused: UNAUTHENTICATED, or THROTTLED while keys cannot be fetched."""
         try:
-            header = jwt.get_unverified_header(token)
-            if header.get("alg") not in _ALGORITHMS:
-                raise jwt.InvalidAlgorithmError("its signature algorithm is not accepted")
-            key_id = await self._key_id(header.get("kid", ""))
+            async with self._decoding:
+                algorithm, named = await asyncio.to_thread(_algorithm_and_key_id, token)
+            key_id = await self._key_id(named)
             key = self._keys[key_id]
             async with self._decoding:
-                claims = await asyncio.to_thread(self._decode, token, key, header["alg"])
+                claims = await asyncio.to_thread(self._decode, token, key, algorithm)
             return self._principal(claims, key_id)
         # PyJWT lets other exceptions through for claims and keys of an unexpected type.
         except (jwt.PyJWTError, TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -125,6 +124,13 @@ class OidcVerifier:
             expires_at_ms=min(max(1, int(claims["exp"]) * 1000), 2**53 - 1),
             proof=key_id,
         )
+
+
+def _algorithm_and_key_id(token: str) -> tuple[str, str]:
+    header = jwt.get_unverified_header(token)
+    if header.get("alg") not in _ALGORITHMS:
+        raise jwt.InvalidAlgorithmError("its signature algorithm is not accepted")
+    return header["alg"], header.get("kid", "")
 
 
 class _ClaimsDecoder(jwt.PyJWT):

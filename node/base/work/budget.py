@@ -20,6 +20,7 @@ STORED_BATCH_US = 60  # to read an index row and its log entry
 ROW_US = 5
 RECORD_US = 1
 BYTES_PER_US = 500
+LARGE_BYTES = SLICE_US * BYTES_PER_US  # Even copying such a value takes a time slice.
 
 
 class WorkBudget:

@@ -107,6 +107,15 @@ class InputTurns(WorkBudget):
         self.start(reporting(steps, result))
         return await result
 
+    async def call(self, work: Callable[[], T]) -> T:
+        """Runs a function in its turn. This charges input that a task parses."""
+
+        def steps() -> Steps[T]:
+            yield from ()
+            return work()
+
+        return await self.finish(steps())
+
     def _step(self, steps: Steps[None]) -> bool:
         return self.run(lambda: next(steps, None)) is not None
 

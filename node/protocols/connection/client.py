@@ -61,7 +61,8 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
 
     def new_login(self) -> Login:
         callers, slots = self.server.node.api.callers, self.server.slots
-        return Login(callers, self._login_operation, lambda: self._origin, self.on_revoked, slots)
+        operation, turns = self._login_operation, self.server.node.turns
+        return Login(callers, operation, lambda: self._origin, self.on_revoked, slots, turns)
 
     def traffic(self) -> TrafficCounts:
         done = self.activity

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 from node.api.access.callers import CallerApi
 from node.api.auth import scram
@@ -16,6 +17,7 @@ from node.api.auth.shares import Slots
 from node.api.auth.tokens import token_id_of
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import InputTurns
 
 SASL_MECHANISMS = ("PLAIN", scram.SHA_256, scram.SHA_512, "OAUTHBEARER")
 # With this name, which no user can have, any password is a token. The root token needs it,
@@ -40,6 +42,7 @@ class Login:
         origin: Callable[[], Origin],
         on_revoked: Callable[[str], None],
         slots: Slots,
+        turns: InputTurns,
     ) -> None:
         self.context = RequestContext(origin=origin)
         self.user = ""
@@ -49,6 +52,7 @@ class Login:
         self._operation = operation
         self._on_revoked = on_revoked
         self._slots = slots
+        self._turns = turns
         self._scram: ScramExchange | None = None
         self._ticket = ExitStack()
         self._has_password = self._has_ended = False
@@ -94,14 +98,14 @@ class Login:
         answer = b""
         credentials: Credentials
         if mechanism == "PLAIN":
-            credentials = plain_credentials(message)
+            credentials = await self._turns.call(partial(plain_credentials, message))
         elif mechanism == "OAUTHBEARER":
-            credentials = bearer_credentials(message)
+            credentials = await self._turns.call(partial(bearer_credentials, message))
         elif self._scram is None:
-            self._scram = ScramExchange(mechanism, message)
+            self._scram = await self._turns.call(partial(ScramExchange, mechanism, message))
             return await self._callers.challenge(self._scram)
         else:
-            credentials, answer = self._scram.finish(message)
+            credentials, answer = await self._turns.call(partial(self._scram.finish, message))
             if not credentials.verifier and self.auth_mode is AuthMode.DISABLED:
                 raise RequestRefused("UNAUTHENTICATED", "authentication is disabled; omit SASL")
         await self.complete(credentials)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import cast
 
 from aiohttp import web
@@ -44,14 +45,14 @@ class HttpClient(LiveConnection):
         self.received_bytes = self.sent_bytes = 0
         self._transport = transport
 
-    def note_request(self, request: web.BaseRequest, context: RequestContext) -> None:
+    async def note_request(self, request: web.BaseRequest, context: RequestContext) -> None:
         """Makes the calls with this context count for the connection."""
         context.client = self.activity
         self.activity.library = request.headers.get("User-Agent", "")[:NAME_LENGTH_MAX]
         if not self.activity.name and is_from_own_page(request.headers):
             self.activity.name = "quorumq console"
-        if cast("ApiConnection", request.protocol).proxies:
-            self.peer = context.client_host(), self.peer[1]
+        if (connection := cast("ApiConnection", request.protocol)).proxies:
+            self.peer = await connection.turns.call(context.client_host), self.peer[1]
 
     def close(self, why: str) -> None:
         """This also cancels a waiting poll. HTTP cannot send a reason between responses."""
@@ -88,6 +89,7 @@ class ApiConnection(web.RequestHandler):
             max_field_size=header_bytes_max,
             max_headers=REQUEST_HEADERS_MAX,
         )
+        self.turns = node.turns
         self._node = node
         self._protocol = protocol
         self._number = 0
@@ -109,14 +111,17 @@ class ApiConnection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         self.client.received_bytes += len(data)
-        if not self._unparsed and data.count(b"\n") <= _LINES_MAX:
+        is_quick = not self._unparsed and data.count(b"\n") <= _LINES_MAX
+        if is_quick and len(data) <= _STEP_BYTES:
             super().data_received(data)
+        elif is_quick and not self.turns.is_exhausted:
+            self.turns.run(partial(super().data_received, data))
         elif data and self.transport is not None:
             is_parsing = bool(self._unparsed)
             self._unparsed += data
             self.transport.pause_reading()
             if not is_parsing:
-                self._node.turns.start(self._parse_in_steps())
+                self.turns.start(self._parse_in_steps())
 
     def _parse_in_steps(self) -> Steps[None]:
         """Each chunk of a body costs microseconds, and takes as little as two short lines."""

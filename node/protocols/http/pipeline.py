@@ -78,7 +78,7 @@ class RequestPipeline:
             request_context(request, transport),
             BodyTransfer(self._server.budget, transport),
         )
-        client_of(request).note_request(request, context)
+        await client_of(request).note_request(request, context)
         if is_foreign := request.match_info.route is self._foreign_route:
             endpoint = self._foreign.endpoint_of(request)
         if endpoint is not None and (reinterpret := endpoint.credentials) is not None:

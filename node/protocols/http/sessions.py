@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from dataclasses import replace
 
 from aiohttp import web
@@ -94,7 +95,10 @@ class BrowserSessions:
         return JsonReply(lambda: document, headers=headers or {})
 
     def _secret(self, request: web.Request) -> str:
-        return request.cookies.get(self._cookie_name(request), "")
+        """Looks only for this cookie, because parsing all of them takes a microsecond per byte."""
+        pattern = rf';[ \t]*+{re.escape(self._cookie_name(request))}="?([^;"\s]*)'
+        found: list[str] = re.findall(pattern, ";" + request.headers.get("Cookie", ""))
+        return found[-1] if found else ""
 
     def _cookie_name(self, request: web.Request) -> str:
         """Includes the cluster, because browsers share cookies between all ports of a host.

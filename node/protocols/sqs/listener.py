@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import re
-from functools import partial
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import cache, partial
 
 from aiohttp import web
 
 from cluster.tls_stream import TlsStream
-from node.api.auth.credentials import Origin
+from node.api.auth.credentials import Credentials, Origin
 from node.api.auth.options import AuthMode
 from node.api.auth.permissions import AuthMethod
 from node.api.context import RequestContext
@@ -37,6 +39,7 @@ from node.protocols.sqs.exchange import (
 from node.protocols.sqs.protocol import OPERATIONS, SqsProtocol
 
 HEADER_BYTES_MAX = 8 << 10
+_QUICK_HEAD_BYTES = 2 << 10  # The signature of a longer request is checked in its turn.
 _WRITE_BYTES_MAX = 4 << 20  # aiohttp copies what it writes.
 _KEY_ID = re.compile(rf"{signature.ALGORITHM} +Credential=(\w+)/")
 _AUTHORITY = re.compile(r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9_.-]{1,253})(?::[0-9]{1,5})?")
@@ -155,7 +158,9 @@ class SqsServer(HttpServer):
         context = RequestContext(
             origin=lambda: request_origin(request, connection.origin(transport)), is_call=True
         )
-        connection.client.note_request(request, context)
+        if connection.proxies:
+            context.origin = cache(context.origin)
+        await connection.client.note_request(request, context)
         if mode is not AuthMode.DISABLED:
             context.credentials = partial(
                 signature.credentials_of,
@@ -167,6 +172,8 @@ class SqsServer(HttpServer):
                 ignores_foreign_keys=mode is AuthMode.PERMISSIVE
                 or context.origin().certificate is not None,
             )
+            if len(request.raw_path) + sum(map(len, request.headers.values())) > _QUICK_HEAD_BYTES:
+                context.credentials = await connection.turns.call(partial(_evaluated, context))
             try:
                 await self._callers.authenticate(_operation(request) or "SQS", context)
             except RequestRefused as refused:
@@ -221,3 +228,13 @@ def _http_response(answer: SqsResponse) -> web.Response:
 def _streamed_response(answer: SqsResponse) -> web.StreamResponse:
     headers = {**answer.headers, "Server": "quorumq", "Content-Length": str(len(answer.body))}
     return web.StreamResponse(status=answer.status, headers=headers)
+
+
+def _evaluated(context: RequestContext) -> Callable[[], Credentials | None]:
+    """Returns a function that repeats the outcome of `context.credentials` without its work."""
+    outcome: Future[Credentials | None] = Future()
+    try:
+        outcome.set_result(context.credentials())
+    except RequestRefused as refused:
+        outcome.set_exception(refused)
+    return outcome.result
