@@ -27,6 +27,7 @@ ORDERS: dict[str, Callable[[Any, Any], bool]] = {
     ">": operator.gt,
     ">=": operator.ge,
 }
+_depth_of: Callable[[Expression], int] = operator.attrgetter("depth")
 _TEXTS = (str, UntypedText)
 _INTEGERS = (JavaInt, int)
 # Beyond the plain cases, operands may have to be converted between numbers and texts.
@@ -50,7 +51,7 @@ class Expression(NamedTuple):
 
 
 def _above(*operands: Expression) -> int:
-    return 1 + max(operand.depth for operand in operands)
+    return 1 + max(map(_depth_of, operands))
 
 
 def _condition(evaluate: Evaluate, *operands: Expression) -> Expression:
@@ -235,14 +236,17 @@ def like(operand: Expression, pattern: LikePattern) -> Expression:
     return _condition(evaluate, operand)
 
 
-def negative(operand: Expression) -> Expression:
+def negative(operand: Expression, times: int) -> Expression:
     read = operand.evaluate
 
     def evaluate(values: Values) -> object:
-        values.spent_us += _OPERATION_US
-        return negate(read(values))
+        values.spent_us += _OPERATION_US * times
+        value = read(values)
+        for _ in range(times):
+            value = negate(value)
+        return value
 
-    return Expression(evaluate, _above(operand))
+    return Expression(evaluate, operand.depth + times)
 
 
 def arithmetic(sign: str, left: Expression, right: Expression) -> Expression:

@@ -25,7 +25,7 @@ _SHOWN_CHARACTERS_MAX = 40
 
 
 class Parser:
-    """Parses one selector. `identifiers` lists each use, and `operands` counts all operands."""
+    """Parses one selector. `operands` counts all operands, including repeated ones."""
 
     def __init__(self, text: str) -> None:
         self.identifiers: list[str] = []
@@ -35,6 +35,7 @@ class Parser:
         self._tokens = tokens_of(text, len(prefixes), allows_hyphens=_ALLOWS_HYPHENS in prefixes)
         self._next = next(self._tokens)
         self._nesting = 0
+        self._atoms: dict[str, Expression] = {}  # The densest selectors repeat their operands.
         self._slow_like_characters = 0
 
     def parse(self) -> Evaluate:
@@ -137,27 +138,42 @@ class Parser:
         return left
 
     def _operand(self) -> Expression:
-        self.operands += 1
-        opening = self._takes("(", "NOT", "+", "-")
-        if opening is None:
-            return self._atom()
+        """A run of signs becomes one closure, because a selector can have thousands of them."""
+        outer_nesting, negations = self._nesting, 0
+        while self._next.kind in ("+", "-"):
+            negations += self._nest().kind == "-"
+        self.operands += 1 + self._nesting - outer_nesting
+        if self._next.kind not in ("(", "NOT"):
+            inner = self._shared_atom()
+        elif self._nest().kind == "(":
+            inner = self._disjunction()
+            self._take(")")
+        else:
+            first = self._next
+            inner = build.inverse(_as_condition(self._operand(), first))
+        self._nesting = outer_nesting
+        return build.negative(inner, negations) if negations else inner
+
+    def _nest(self) -> Token:
+        opening, self._next = self._next, next(self._tokens)
         self._nesting += 1
         if self._nesting > NESTING_MAX:
             problem = f"parentheses, signs and NOT may be nested at most {NESTING_MAX} deep"
             raise SelectorError(opening.position, problem)
-        first = self._next
-        inner = self._disjunction() if opening.kind == "(" else self._operand()
-        self._nesting -= 1
-        if opening.kind == "(":
-            self._take(")")
-        if opening.kind == "NOT":
-            return build.inverse(_as_condition(inner, first))
-        return build.negative(inner) if opening.kind == "-" else inner
+        return opening
+
+    def _shared_atom(self) -> Expression:
+        token = self._next
+        if (atom := self._atoms.get(token.text)) is None:
+            atom = self._atoms[token.text] = self._atom()
+        else:
+            self._next = next(self._tokens)
+        if atom.name is not None and self._next.kind == "(":
+            raise SelectorError(token.position, f"functions are not supported: {_shown(token)}")
+        return atom
 
     def _atom(self) -> Expression:
         if token := self._takes("name", "quoted"):
-            if self._next.kind == "(":
-                raise SelectorError(token.position, f"functions are not supported: {_shown(token)}")
             self.identifiers.append(token.text if token.kind == "name" else unquoted(token))
             return build.identifier(self.identifiers[-1])
         if token := self._takes("text"):

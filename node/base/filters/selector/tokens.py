@@ -50,8 +50,11 @@ class Token(NamedTuple):
 def tokens_of(text: str, start: int, *, allows_hyphens: bool) -> Iterator[Token]:
     """Yields the tokens from index `start`, and then an `end` token. Raises SelectorError."""
     pattern = _HYPHENATED_TOKEN if allows_hyphens else _TOKEN
+    last_break = max(text.rfind("\n"), text.rfind("\r"))
     while start < len(text):
-        found = pattern.match(text, start)
+        # Otherwise each pair of hyphens would search the rest of the text for a line break.
+        is_minus = start > last_break and text[start] == "-"
+        found = pattern.match(text, start, start + 1 if is_minus else len(text))
         if found is None:
             problem = _PROBLEMS.get(text[start], f"unexpected {text[start]!r}")
             raise SelectorError(start + 1, problem)
