@@ -64,6 +64,7 @@ _ELECTION_BACKLOG_MAX = 200
 _PRIORITIZE_ABOVE_GROUPS = 200  # a turn processes about 250 groups
 _TICK_SLICE_GROUPS = 500  # about 5 ms of work
 _OPEN_BYTES_MAX = 256 << 10  # beyond this, postponing a write saves little and lengthens the next
+_LONG_TURN_BYTES = 8 << 20
 
 
 class Host:
@@ -296,12 +297,17 @@ class Host:
             # Applied rows can be derived again, so they wait for the next write, read or tick.
             turn.move_to(self.engine.open_batch())
             self._open_bytes += turn.work_bytes
+        if must_sync and turn.work_bytes > _LONG_TURN_BYTES:
+            # Filling a batch with a huge entry and writing it each take tens of milliseconds.
+            self._flushing, self._open_bytes = True, 0
+            self._loop.call_soon(self._start_postponed_flush)
+        else:
             if self._open_bytes > _OPEN_BYTES_MAX:
                 self._write_open_batch()
-        if must_sync:
-            self._start_flush()
-        elif not self._flushing:
-            self._collected.clear()
+            if must_sync:
+                self._start_flush()
+            elif not self._flushing:
+                self._collected.clear()
         if self.peers.leads_unsent():
             self._outbox.send(beat=True)
 
@@ -395,6 +401,10 @@ class Host:
                 self._start_flush()
             except StorageError as error:
                 self._stop(error, "the disk failed")
+
+    def _start_postponed_flush(self) -> None:
+        self._flushing = False
+        self.request_flush()
 
     def _start_flush(self) -> None:
         assert not self._flushing, "a flush is under way"

@@ -21,6 +21,8 @@ from node.base.records.ingest import (
     parse,
     refuse_unknown,
 )
+from node.base.records.wire_fields import field_head
+from node.base.work.budget import LARGE_BYTES
 from node.base.work.steps import Steps
 from node.partition.commands import Reason
 from node.v1 import wire_pb2 as wire
@@ -53,8 +55,13 @@ class Piece:
 
 def batch_of(records: Sequence[bytes]) -> bytes:
     """Returns the plain batch of these serialized records."""
-    listed = wire.OpaqueRecordList(records=records)
-    return wire.OpaqueRecordBatch(record_count=len(records), records=listed).SerializeToString()
+    batch = wire.OpaqueRecordBatch(record_count=len(records))
+    if len(records) == 1 and (size := len(records[0])) >= LARGE_BYTES:
+        inner = field_head(wire.OpaqueRecordList.RECORDS_FIELD_NUMBER, size)
+        outer = field_head(batch.RECORDS_FIELD_NUMBER, len(inner) + size)
+        return b"".join((batch.SerializeToString(), outer, inner, records[0]))
+    batch.records.records.extend(records)
+    return batch.SerializeToString()
 
 
 def split_by_partition(
@@ -244,9 +251,9 @@ def select_records(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> byt
         format=opened.format,
         record_count=len(places),
         features=opened.features,
-        records=wire.OpaqueRecordList(records=[records[place] for place in places]),
         producer_state=opened.producer_state,
     )
+    selected.records.records.extend([records[place] for place in places])
     if opened.key_hashes:
         selected.key_hashes.extend(opened.key_hashes[place] for place in places)
     deltas = opened.offset_deltas

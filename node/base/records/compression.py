@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from node.base.records.ingest import BYTES_LIMIT, FEATURES, decompress, parse
+from node.base.records.wire_fields import field_head
 from node.v1 import wire_pb2 as wire
 
 COMPRESSED = FEATURES["compression"]
-
-_RECORDS_TAG = bytes((4 << 3 | 2,))  # of OpaqueRecordBatch.records
 
 
 def decompressed(batch: bytes) -> bytes:
@@ -20,5 +19,5 @@ def decompressed(batch: bytes) -> bytes:
     opened.ClearField("compressed")
     opened.codec = opened.uncompressed_bytes = 0
     opened.features &= ~COMPRESSED
-    length = wire.OpaqueRecordBatch(record_count=len(body)).SerializeToString()[1:]
-    return b"".join((opened.SerializeToString(), _RECORDS_TAG, length, body))
+    head = field_head(opened.RECORDS_FIELD_NUMBER, len(body))
+    return b"".join((opened.SerializeToString(), head, body))

@@ -37,6 +37,16 @@ def fields_of(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
         yield tag >> 3, begin, value, at
 
 
+def field_head(number: int, size: int) -> bytes:
+    """Returns what precedes a value of `size` bytes, for a field number below 16. Joining the two
+    copies the value once, while the protobuf library copies it three times."""
+    head = bytearray([number << 3 | 2])
+    while size >= 0x80:
+        head.append(size & 0x7F | 0x80)
+        size >>= 7
+    return bytes([*head, size])
+
+
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
     """The number, and where it ends."""
     number = shift = 0

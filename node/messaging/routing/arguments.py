@@ -14,6 +14,8 @@ from node.store.metadata.routing.model import ARGUMENT_BYTES_MAX
 from node.v1.routing_pb2 import BindingArguments
 from quorumq.v1 import records_pb2 as pb
 
+# Each argument takes two bytes, so this many are certain to be refused.
+ARGUMENTS_READ_MAX = ARGUMENT_BYTES_MAX // 2 + 1
 _MATCH = "x-match"
 _MODES = (b"all", b"any", b"all-with-x", b"any-with-x")
 
@@ -31,7 +33,7 @@ class HeaderCondition:
 
 def stored_arguments(arguments: Iterable[pb.Header]) -> bytes:
     """Returns bytes that do not depend on the order. Raises RequestRefused BAD_REQUEST."""
-    arguments = list(islice(arguments, ARGUMENT_BYTES_MAX // 2 + 1))  # Each takes two bytes.
+    arguments = list(islice(arguments, ARGUMENTS_READ_MAX))
     ordered = sorted(arguments, key=lambda header: header.name)
     message = BindingArguments(arguments=ordered)
     message.DiscardUnknownFields()

@@ -46,6 +46,7 @@ _SETTLEMENT = struct.Struct(">4sQB")
 _COMMAND_OVERHEAD_BYTES = 160
 _COMMANDS_PER_TURN = 256
 _TABLE_BYTES_PER_COMMAND = 128
+_COSTLY_COMMAND_BYTES = 8 << 10  # Such a command takes turns with the input of all connections.
 
 _CONSUMING = (m.BasicQos, m.BasicConsume, m.BasicCancel, m.BasicRecover, m.BasicRecoverAsync)
 _PUBLISHING = (m.ConfirmSelect, m.TxSelect, m.TxCommit, m.TxRollback)
@@ -301,15 +302,23 @@ class AmqpChannel:
                 await asyncio.sleep(0)
             if self._phase >= _FAILED or not backlog:
                 break
-            self._current, self._current_bytes = backlog[0][0], _size_of(backlog[0])
             executed += 1 + (len(backlog[0][0]) + len(backlog[0][1])) // _TABLE_BYTES_PER_COMMAND
-            self._waiting = self._try(backlog.popleft())
+            if (size := _size_of(backlog[0])) < _COSTLY_COMMAND_BYTES:
+                self._current, self._current_bytes = backlog[0][0], size
+                self._waiting = self._try(backlog.popleft())
+            else:
+                await self.connection.parts.node.turns.call(self._execute_costly)
         if self._phase in (_DRAINING, _FAILED):
             await self._release()
         if self._failure is not None:
             self._send_failure(self._failure, backlog)
         self._drop_backlog()
         self.task, self.is_direct = None, self._phase < _RELEASED and self._partial is None
+
+    def _execute_costly(self) -> None:
+        if (backlog := self._backlog) and self._phase < _FAILED:
+            self._current, self._current_bytes = backlog[0][0], _size_of(backlog[0])
+            self._waiting = self._try(backlog.popleft())
 
     def _drop_backlog(self) -> None:
         backlog, self._backlog = self._backlog, None

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
+from node.api.exchanges.calls import ARGUMENTS_READ_MAX
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config
@@ -144,7 +147,7 @@ def _queue_binding(channel: ChannelLink, method: m.QueueBind | m.QueueUnbind) ->
         source=_named_exchange(method.exchange),
         queue=queue,
         routing_key=method.routing_key if method.queue or method.routing_key else queue,
-        arguments=headers_of(method.arguments),
+        arguments=islice(headers_of(method.arguments), ARGUMENTS_READ_MAX),
     )
 
 
@@ -157,5 +160,5 @@ def _exchange_binding(method: m.ExchangeBind | m.ExchangeUnbind) -> pb.Binding:
         source=_named_exchange(method.source),
         exchange=_named_exchange(method.destination),
         routing_key=method.routing_key,
-        arguments=headers_of(method.arguments),
+        arguments=islice(headers_of(method.arguments), ARGUMENTS_READ_MAX),
     )

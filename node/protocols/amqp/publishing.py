@@ -10,7 +10,9 @@ from functools import partial
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
 from node.api.transactions.buffer import TransactionBudget
 from node.base.progress import Progress
+from node.base.records.wire_fields import field_head
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import LARGE_BYTES
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.blocking import wait_as_blocked
 from node.protocols.amqp.confirms import ConfirmSequence
@@ -159,7 +161,11 @@ class ChannelPublishing:
 
     def _accept(self, route: Route, envelope: PublishEnvelope, method: bytes, body: bytes) -> None:
         # Serialized messages merge by concatenation.
-        data = Record(value=body).SerializeToString() + envelope.record_fields
+        if len(body) < LARGE_BYTES:
+            data = Record(value=body).SerializeToString() + envelope.record_fields
+        else:
+            head = field_head(Record.VALUE_FIELD_NUMBER, len(body))
+            data = b"".join((head, body, envelope.record_fields))
         message = RoutedMessage(route, data)
         returned = b""
         if envelope.is_mandatory and not route.is_routed:

@@ -38,6 +38,8 @@ _NUMBERS = {
     for kind, layout in zip("tbBsuIilLfd", "?bBhHiIqqfd", strict=True)
 }
 _TEXT, _BYTES, _TABLE, _ARRAY, _VOID, _TIME, _FRACTION = b"SxFAVTD"
+_FIXED_BYTES = {kind: layout.size for kind, layout in _NUMBERS.items()}
+_FIXED_BYTES |= {_VOID: 0, _TIME: _TIMESTAMP.size, _FRACTION: _DECIMAL.size}
 
 
 class _TableReader:
@@ -126,10 +128,12 @@ def read_table(data: bytes, at: int) -> tuple[dict[str, FieldValue], int]:
 
 def raw_fields(content: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yields the name and the unchanged encoding of each field of a valid table."""
-    reader, at = _TableReader(content), 0
+    at = 0
     while at < len(content):
         name_end = at + 1 + content[at]
-        _, after = reader.value(name_end, len(content), 1)
+        if (size := _FIXED_BYTES.get(content[name_end])) is None:
+            size = 4 + _LENGTH.unpack_from(content, name_end + 1)[0]
+        after = name_end + 1 + size
         yield content[at + 1 : name_end], content[at:after]
         at = after
 

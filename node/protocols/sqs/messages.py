@@ -29,7 +29,7 @@ from urllib.parse import quote_from_bytes
 import orjson
 
 from node.api.records import WireProtocol, payload_of, protocol_data
-from node.base.work.steps import STEP_BYTES, Steps, pass_over
+from node.base.work.steps import STEP_BYTES, Steps, append_parts, pass_over
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, invalid_value
 from node.protocols.sqs.identifiers import UUID_BYTES
 from node.protocols.sqs.json_format import parse_bounded
@@ -129,9 +129,12 @@ def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> S
     text = yield from _text(body)
     is_base64 = text is None
     if text is None:
+        pieces = (body[at : at + 3 * STEP_BYTES] for at in range(0, len(body), 3 * STEP_BYTES))
+        yield from append_parts(encoded := bytearray(), map(base64.b64encode, pieces))
+        body = bytes(encoded)
         yield from pass_over(len(body))
-        body = base64.b64encode(body)
         text = body.decode()
+        yield from pass_over(len(body))
     message = SqsMessage(body, {})
     stored = StoredMessage(message, text, is_base64)
     if len(record.headers) > ATTRIBUTES_MAX:

@@ -35,6 +35,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow, LostDurableData, Storag
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, not_enabled, of_reply, refused_of
 from node.base.rpc.fan_out import ask_all
+from node.base.work.budget import LARGE_BYTES
 from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
@@ -339,7 +340,9 @@ class PartitionRouter:
                 continue
             match answer.WhichOneof("outcome"):
                 case "response":
-                    return operation.method.decode_response(answer.response)
+                    if len(encoded := answer.response) >= LARGE_BYTES:
+                        await asyncio.sleep(0)
+                    return operation.method.decode_response(encoded)
                 case "error":
                     raise RequestRefused.from_error(answer.error)
             trouble = answer.retry.message

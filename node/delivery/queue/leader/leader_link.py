@@ -16,6 +16,7 @@ from typing import Any, Self
 from cluster.api import NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.work.budget import SLICE_US
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.supply import SupplyWatcher
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -244,7 +245,9 @@ class LeaderLink:
             delivery = await attached.next_delivery(self._repair)
             if delivery is not None:
                 consumer.sent_at = asyncio.get_running_loop().time()
-                return pb.ConsumeLinkResponse(delivery=delivery)
+                response = pb.ConsumeLinkResponse()
+                response.delivery.CopyFrom(delivery)  # The constructor would copy it three times.
+                return response
         # The state counts the deliveries above, so it must follow them.
         state = consumer.next_state()
         return None if state is None else pb.ConsumeLinkResponse(state=state)
@@ -263,13 +266,18 @@ class AttachedPartition:
         consumer = self.consumer
         lease_id = consumer.next_lease()
         while (lease := self.leader.queue.leases.get(lease_id)) is not None:
+            budget = self.leader.reader.budget
+            slice_end_us = budget.spent_us + SLICE_US
             try:
-                return self._delivery(lease_id, lease)
+                delivery = self._delivery(lease_id, lease)
             except (CorruptEntry, CorruptRow) as error:
                 if await repair(self.local, error):
                     continue
                 consumer.detach(refused_of(error))
                 return None
+            if budget.spent_us >= slice_end_us:  # Passing a large batch on takes as long again.
+                await asyncio.sleep(0)
+            return delivery
         return None
 
     def _delivery(self, lease_id: int, lease: Lease) -> wire.Delivery | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, records_of
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.ingest import BYTES_LIMIT
+from node.base.work.budget import BYTES_PER_US, LARGE_BYTES
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.read.request import ReceiveLimits
 from node.partition.offset_bits import runs
@@ -52,6 +53,8 @@ def delivery_of(
         places = [n - base_offset for first, last in leased for n in range(first, last + 1)]
         batch = reader.select(row, places)
         base_offset = leased[0][0]
+    if len(batch) >= LARGE_BYTES:
+        reader.budget.spend(len(batch) // BYTES_PER_US)
     return wire.Delivery(
         partition=partition,
         base_offset=base_offset,

@@ -22,6 +22,7 @@ from cluster.api import ProposalOutcomeUnknown
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.work.budget import LARGE_BYTES
 from node.delivery.consumer_stream import check_session_timeout, requested_partitions
 from node.delivery.queue.leader.leader_link import AttachedPartition
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -189,12 +190,12 @@ class PullService:
             wire.PartitionStatus(partition=partition, error=refused.error)
             for partition, refused in sorted(search.errors.items())
         ]
-        return wire.PullResponse(
-            session_id=session_id,
-            deliveries=leased.deliveries,
-            records_skipped=leased.records_skipped,
-            statuses=statuses,
+        response = wire.PullResponse(
+            session_id=session_id, records_skipped=leased.records_skipped, statuses=statuses
         )
+        for delivery in leased.deliveries:  # The constructor would serialize and parse each.
+            response.deliveries.add().CopyFrom(delivery)
+        return response
 
     async def _lease(
         self, search: _Search, request: own.PullPartitionRequest, wait_until: float
@@ -470,11 +471,13 @@ class PullService:
             if delivery is None:
                 continue
             delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
-            bytes_left -= delivery.ByteSize()
+            bytes_left -= (size := delivery.ByteSize())
             if bytes_left < 0 and answer.deliveries:
                 await _undeliver(leader, [delivery.lease_id, *consumer.unsent])
                 return
-            answer.deliveries.append(delivery)
+            answer.deliveries.add().CopyFrom(delivery)
+            if size >= LARGE_BYTES:
+                await asyncio.sleep(0)
 
 
 def _leader_request(

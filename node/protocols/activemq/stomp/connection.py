@@ -24,6 +24,7 @@ from node.protocols.activemq.stomp.frames import (
     HEARTBEAT,
     FatalError,
     Frame,
+    SentHeaders,
     Version,
     frame_steps,
 )
@@ -49,6 +50,7 @@ _QUIET_S = 0.05
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a frame that waits, to notice a disconnect.
 _TRANSPORT_BYTES_HIGH = 16 << 10
 _STEPS_PER_TURN = 512
+_HEADERS_PER_STEP = 8
 _HEADERS_PER_STEP, _SEARCHED_PER_STEP = 8, 512
 SHUTDOWN = "the node is shutting down"
 
@@ -105,7 +107,7 @@ class StompConnection(ClientConnection):
     def version(self) -> Version:
         return self._frames.version
 
-    def send_frame(self, command: str, headers: dict[str, str], body: bytes = b"") -> None:
+    def send_frame(self, command: str, headers: SentHeaders, body: bytes = b"") -> None:
         steps = self._wrapped(frame_steps(command, headers, body, self._frames.version))
         self.output.send_steps(steps, len(body), self.server.node.api.work)
         self._show_backlog()
@@ -213,6 +215,7 @@ class StompConnection(ClientConnection):
             self._steps_left -= 1
             try:
                 if (frame := self._frames.next_frame()) is not None:
+                    self._steps_left -= len(frame.headers) // _HEADERS_PER_STEP
                     self._start(frame)
                 elif not (self._reserve() or self._decode()):
                     return False

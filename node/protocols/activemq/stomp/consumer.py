@@ -12,7 +12,7 @@ from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import SubscribeOptions
 from node.protocols.activemq.destinations.subscription import Subscription
-from node.protocols.activemq.stomp.frames import Frame, StompError, Version, quoted
+from node.protocols.activemq.stomp.frames import Frame, SentHeaders, StompError, Version, quoted
 from node.protocols.activemq.stomp.messages import headers_of
 from node.protocols.activemq.stomp.names import DestinationNames
 
@@ -33,7 +33,7 @@ class ConsumingConnection(Protocol):
     @property
     def is_writable(self) -> bool: ...
 
-    def send_frame(self, command: str, headers: dict[str, str], body: bytes = b"") -> None: ...
+    def send_frame(self, command: str, headers: SentHeaders, body: bytes = b"") -> None: ...
 
     def close(self, why: str) -> None: ...
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from base64 import b64encode
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -13,9 +15,12 @@ HEARTBEAT = b"\n"
 NAME_LENGTH_MAX = 1_000
 _QUOTED_LENGTH_MAX = 200
 # Headers with more characters are escaped in pieces of this length, which take up to this long.
-_PIECE_LENGTH, _PIECE_US = 4_096, 400
+_PIECE_LENGTH, _PIECE_US = 4_095, 400  # Base64 needs a multiple of three.
 _HEADER_WEIGHT = 32  # A header costs as much as this many characters.
 _is_integer = re.compile(r" *[+-]?[0-9]{1,19} *").fullmatch
+
+# Bytes are sent as base64.
+SentHeaders = Mapping[str, str | bytes]
 
 
 class Version(StrEnum):
@@ -81,21 +86,21 @@ _NAME_TABLES = {version: {**table, ord(":"): "\\c"} for version, table in _VALUE
 _has_special = re.compile(r"[\\\n\r:\0]").search
 
 
-def encode_frame(command: str, headers: dict[str, str], body: bytes, version: Version) -> bytes:
+def encode_frame(command: str, headers: SentHeaders, body: bytes, version: Version) -> bytes:
     """Ends the frame with a line feed after the NUL, as ActiveMQ does."""
     lines = [command]
     for name, value in headers.items():
         if _has_special(name):
             name = name.translate(_NAME_TABLES[version])
-        if _has_special(value):
+        if isinstance(value, bytes):
+            value = b64encode(value).decode()
+        elif _has_special(value):
             value = value.translate(_VALUE_TABLES[version])
         lines.append(f"{name}:{value}")
     return b"%b\n\n%b\0\n" % ("\n".join(lines).encode(errors="replace"), body)
 
 
-def frame_steps(
-    command: str, headers: dict[str, str], body: bytes, version: Version
-) -> Steps[bytes]:
+def frame_steps(command: str, headers: SentHeaders, body: bytes, version: Version) -> Steps[bytes]:
     """Does the same for headers of any size. It yields only if they are large."""
     length = sum(map(len, headers)) + sum(map(len, headers.values()))
     if length + _HEADER_WEIGHT * len(headers) <= _PIECE_LENGTH:
@@ -106,7 +111,10 @@ def frame_steps(
             pieces.append(separator)
             for start in range(0, len(text), _PIECE_LENGTH):
                 piece = text[start : start + _PIECE_LENGTH]
-                pieces.append(piece.translate(tables[version]).encode(errors="replace"))
+                if isinstance(piece, bytes):
+                    pieces.append(b64encode(piece))
+                else:
+                    pieces.append(piece.translate(tables[version]).encode(errors="replace"))
                 if (length := length + len(piece) + _HEADER_WEIGHT) >= _PIECE_LENGTH:
                     length = 0
                     yield _PIECE_US

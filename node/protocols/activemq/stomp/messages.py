@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
-
 from node.base.filters.java_values import JavaFloat, PropertyValue
 from node.protocols.activemq.destinations.message import DEFAULT_PRIORITY, BodyType, Message
 from node.protocols.activemq.stomp.frames import Frame, StompError, quoted
@@ -65,9 +63,11 @@ def _body_type(headers: dict[str, str]) -> BodyType:
     return body_type
 
 
-def headers_of(message: Message, names: DestinationNames, redeliveries: int) -> dict[str, str]:
+def headers_of(
+    message: Message, names: DestinationNames, redeliveries: int
+) -> dict[str, str | bytes]:
     """Leaves out `subscription` and `ack`. A text message has no content-length, if possible."""
-    headers = {
+    headers: dict[str, str | bytes] = {
         "destination": names.format(message.destination),
         "message-id": message.message_id,
         "expires": str(message.expires_at_ms),
@@ -97,7 +97,7 @@ def headers_of(message: Message, names: DestinationNames, redeliveries: int) -> 
         headers["transformation-error"] = _NO_TRANSFORMATION
     for name, value in message.properties.items():
         if name and name not in headers and name not in _FRAMING:
-            headers[name] = value if isinstance(value, str) else _text_of(value)
+            headers[name] = value if isinstance(value, (str, bytes)) else _text_of(value)
     return headers
 
 
@@ -106,8 +106,6 @@ def _text_of(value: PropertyValue) -> str:
         return "null"
     if isinstance(value, bool):
         return "true" if value else "false"
-    if isinstance(value, bytes):
-        return b64encode(value).decode()
     if isinstance(value, JavaFloat):  # Further digits would only show the conversion to a double.
         return repr(float(f"{value:.7g}"))
     return str(value)
