@@ -23,8 +23,9 @@ from node.base.records.ingest import HEADERS_MAX
 from node.base.records.origin import remove_exchange
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
+from node.log.produce.service import no_room
 from node.messaging.routing.arguments import ARGUMENTS_READ_MAX as ARGUMENTS_READ_MAX
-from node.messaging.routing.copies import RoutedMessage, no_room
+from node.messaging.routing.copies import RoutedMessage
 from node.messaging.routing.service import RoutingCore
 from node.store.metadata.routing.model import StoredBinding
 from node.store.storage.disk_watch import DiskRoom

@@ -56,6 +56,7 @@ class Checked:
     parts: Sequence[bytes] = ()
 
 
+@dataclass(slots=True, eq=False, kw_only=True)
 class ProducedBatch:
     """Tracks one batch until it is answered. Its times are those of the event loop.
 
@@ -63,81 +64,32 @@ class ProducedBatch:
     batch's memory is released. `transaction` and `commits` are as in Append.
     """
 
-    __slots__ = (
-        "_ingested",
-        "_is_repeatable",
-        "answer",
-        "answer_by",
-        "append",
-        "attempt",
-        "batch",
-        "begun_at",
-        "checked",
-        "commits",
-        "expected_next_offset",
-        "finished",
-        "group_id",
-        "in_doubt",
-        "is_paced",
-        "leader_term",
-        "partition",
-        "partition_epoch",
-        "producer",
-        "request_id",
-        "result_count",
-        "size",
-        "state",
-        "topic",
-        "transaction",
-    )
+    topic: Topic
+    partition: int
+    group_id: int
+    batch: bytes | memoryview
+    size: int  # the length of `batch`, which is charged to the budgets
+    answer: Callable[[wire.ProduceResponse], None]
+    finished: Callable[[], None]
+    begun_at: float
+    answer_by: float = 0.0
+    partition_epoch: int = 0  # of the slot map that chose the partition; 0 is not checked
+    producer: ProducerSequence | None = None
+    transaction: TransactionRef | None = None
+    commits: bool = False
+    expected_next_offset: int | None = None
+    request_id: int = 0
+    leader_term: int = 0  # A forwarded batch is valid only while this node leads in this term.
+    is_paced: bool = False  # It waits until no other batch is in flight.
+    result_count: int = 0  # its results in the response to a split request, or 0
+    ingested: Ingested | None = None  # This is set if the sender has validated the batch.
 
-    def __init__(
-        self,
-        *,
-        topic: Topic,
-        partition: int,
-        group_id: int,
-        batch: bytes | memoryview,
-        answer: Callable[[wire.ProduceResponse], None],
-        finished: Callable[[], None],
-        begun_at: float,
-        answer_by: float = 0.0,
-        producer: ProducerSequence | None = None,
-        expected_next_offset: int | None = None,
-        request_id: int = 0,
-        leader_term: int = 0,
-        is_paced: bool = False,
-        in_doubt: bool = False,
-        result_count: int = 0,
-        partition_epoch: int = 0,
-        ingested: Ingested | None = None,
-    ) -> None:
-        self.topic = topic
-        self.partition = partition
-        self.partition_epoch = partition_epoch  # of the slot map that chose it; 0 is not checked
-        self.group_id = group_id
-        self.batch = batch
-        self.size = len(batch)
-        self.producer = producer
-        self.transaction: TransactionRef | None = None
-        self.commits = False
-        self.expected_next_offset = expected_next_offset
-        self.request_id = request_id
-        # A forwarded batch is valid only while this node leads in this term. Clients send 0.
-        self.leader_term = leader_term
-        self.answer = answer
-        self.finished = finished
-        self.answer_by = answer_by
-        self.begun_at = begun_at
-        self.state = State.QUEUED
-        self.append: Append | None = None  # The check sets this command.
-        self.is_paced = is_paced  # It waits until no other batch is under way.
-        self.attempt = 0  # Replies to earlier attempts are ignored.
-        self.in_doubt = in_doubt  # An earlier attempt may have stored the batch.
-        self._is_repeatable: bool | None = None  # not known yet
-        self.result_count = result_count  # its results in the response to a split request, or 0
-        self._ingested = ingested  # This is set if the sender has validated the batch.
-        self.checked: Checked | None = None  # This is set while and after the leader checks it.
+    state: State = State.QUEUED
+    checked: Checked | None = None  # This is set while and after the leader checks it.
+    append: Append | None = None  # The check builds this command.
+    attempt: int = 0  # Replies to earlier attempts are ignored.
+    in_doubt: bool = False  # An earlier attempt may have stored the batch.
+    _is_repeatable: bool | None = None  # None until it is needed
 
     def enter(self, state: State) -> None:
         assert state in _NEXT[self.state], f"a batch goes from {self.state} to {state}"
@@ -147,8 +99,8 @@ class ProducedBatch:
         """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
         to divide it into. Raises BatchRefused."""
         allows_protocol_data = machine_version >= features.PROTOCOLS
-        if self._ingested is not None and allows_protocol_data:
-            whole, ids = self._ingested
+        if self.ingested is not None and allows_protocol_data:
+            whole, ids = self.ingested
         else:
             whole, ids = yield from ingest_steps(
                 self.batch,

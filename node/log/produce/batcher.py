@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -49,21 +50,17 @@ _GATHER_S_PER_CALL, _GATHER_S_MAX = 0.001, 0.01
 _CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
 
 
+@dataclass(slots=True, eq=False)
 class _Shipment:
     """Holds the records of the batch in flight. `response` is the answer to its latest attempt."""
 
-    __slots__ = ("answer_by", "data", "identities", "ingested", "records", "response", "topic")
-
-    def __init__(
-        self, topic: Topic, records: list[PendingRecord], data: bytes, ingested: Ingested
-    ) -> None:
-        self.topic = topic
-        self.records = records
-        self.data = data
-        self.ingested: Ingested | None = ingested  # Only the first attempt may use it.
-        self.answer_by = 0.0
-        self.identities = 0  # the number of producer ids that it has been sent with
-        self.response: wire.ProduceResponse | None = None
+    topic: Topic
+    records: list[PendingRecord]
+    data: bytes
+    ingested: Ingested | None  # Only the first attempt may use it.
+    answer_by: float = 0.0
+    identities: int = 0  # the number of producer ids that it has been sent with
+    response: wire.ProduceResponse | None = None
 
     def answered(self, response: wire.ProduceResponse) -> None:
         self.response = response
@@ -263,6 +260,7 @@ class PartitionBatcher:
             partition_epoch=first.publication.partition_epoch,
             group_id=topic.group_ids[self._partition],
             batch=shipment.data,
+            size=len(shipment.data),
             producer=producer,
             ingested=shipment.ingested,
             answer=shipment.answered,

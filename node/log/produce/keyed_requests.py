@@ -140,6 +140,7 @@ class KeyedRequests:
                 partition_epoch=topic.partition_epoch,
                 group_id=topic.group_ids[share.partition],
                 batch=share.batch,
+                size=len(share.batch),
                 answer=partial(
                     request.answered, [stale[n] for n in share.places] if stale else share.places
                 ),

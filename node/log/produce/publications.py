@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple, cast
 
@@ -144,16 +145,12 @@ class PublicationTimeouts:
         self._recent, self._shared, self._shared_at = {}, None, inf
 
 
+@dataclass(slots=True, eq=False)
 class PendingRecord:
     """Holds one serialized record. If `is_alone`, it must not share a batch."""
 
-    __slots__ = ("data", "has_dedup_id", "is_alone", "place", "publication")
-
-    def __init__(
-        self, publication: Publication, place: int, data: bytes, *, has_dedup_id: bool
-    ) -> None:
-        self.publication = publication
-        self.place = place
-        self.data = data
-        self.has_dedup_id = has_dedup_id
-        self.is_alone = False
+    publication: Publication
+    place: int
+    data: bytes
+    has_dedup_id: bool
+    is_alone: bool = False

@@ -12,7 +12,7 @@ from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
+from node.base.rpc.errors import RequestRefused
 from node.log.produce.batch import Budget
 from node.log.produce.batcher import PartitionBatcher
 from node.log.produce.fan_out_window import FanOutWindow
@@ -23,7 +23,7 @@ from node.log.produce.publications import (
     Publication,
     PublicationTimeouts,
 )
-from node.log.produce.service import ProduceService, draining
+from node.log.produce.service import ProduceService, draining, no_room
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.producer_ids import ProducerIds
@@ -172,7 +172,7 @@ class Publisher:
         batcher = self._batcher(topic, partition, has_identity=False)
         size = len(encoded) + RECORD_OVERHEAD_BYTES
         if not (self._budget.fits(size) and batcher.budget.fits(size)):
-            raise _no_room()
+            raise no_room()
         publication = Publication(1, answer_by, partition_epoch, self._timeouts)
         batcher.add(PendingRecord(publication, 0, encoded, has_dedup_id=has_dedup_id))
         batcher.flush()
@@ -279,12 +279,7 @@ class Publisher:
         if not self._budget.fits(sum(sizes.values())) or not all(
             batcher.budget.fits(size) for batcher, size in sizes.items()
         ):
-            raise _no_room()
-
-
-def _no_room() -> RequestRefused:
-    text = "this node holds too many unanswered messages"
-    return RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
+            raise no_room()
 
 
 def _is_stale(outcome: Outcome) -> bool:

@@ -328,6 +328,7 @@ class SendQueue:
                 partition_epoch=batch.partition_epoch,
                 group_id=self.group_id,
                 batch=part,
+                size=len(part),
                 is_paced=number > 0 and len(places[number]) >= _PACED_RECORDS_MIN,
                 producer=sequence_at(batch.producer, places[number].start),
                 leader_term=batch.leader_term,

@@ -110,28 +110,18 @@ class ProduceService:
         begun_at = loop.time()
         topic = await self._topic(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
-
-        def answer(response: wire.ProduceResponse) -> None:
-            if not answered.done():
-                answered.set_result(response)
-
         size = len(received.batch or b"")
         batches = self._batches(
             received,
             topic,
-            answer=answer,
+            answer=partial(_resolve, answered),
             finished=partial(self._budget.give, size),
             begun_at=begun_at,
         )
         if len(batches) > 1:
             await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
         if self._full_budget(batches, size) is not None:
-            self._counters.throttled_requests += 1
-            raise RequestRefused(
-                "THROTTLED",
-                "this node holds as many unanswered bytes as it may",
-                retry_after_ms=THROTTLE_RETRY_MS,
-            )
+            raise self._throttled()
         self._start(batches, size, answer_by=deadline.at)
         try:
             response = await answered
@@ -162,7 +152,7 @@ class ProduceService:
         batches = self._batches(
             received,
             topic,
-            answer=lambda response: None if answered.done() else answered.set_result(response),
+            answer=partial(_resolve, answered),
             finished=partial(self._budget.give, size),
             begun_at=begun_at,
         )
@@ -195,8 +185,9 @@ class ProduceService:
             partition_epoch=partition_epoch,
             group_id=self._router.group_id(topic, partition),
             batch=batch,
+            size=len(batch),
             producer=ProducerSequence(transaction.producer_id, 1, batch_number, rules),
-            answer=lambda response: None if answered.done() else answered.set_result(response),
+            answer=partial(_resolve, answered),
             finished=partial(self._budget.give, len(batch)),
             begun_at=loop.time(),
         )
@@ -242,9 +233,11 @@ class ProduceService:
                 async with asyncio.timeout_at(until):
                     await full.given()
             except TimeoutError:
-                self._counters.throttled_requests += 1
-                text = "this node holds as many unanswered bytes as it may"
-                raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS) from None
+                raise self._throttled() from None
+
+    def _throttled(self) -> RequestRefused:
+        self._counters.throttled_requests += 1
+        return no_room("this node holds as many unanswered bytes as it may")
 
     async def produce_stream(
         self,
@@ -413,6 +406,7 @@ class ProduceService:
                 partition_epoch=request.partition_epoch,
                 group_id=self._router.group_id(topic, request.partition),
                 batch=batch,
+                size=len(batch),
                 answer=answer,
                 finished=finished,
                 begun_at=begun_at,
@@ -515,6 +509,15 @@ def _check_size(size: int, topic: Topic) -> None:
             f"the batch has {size} bytes, topic {topic.name} allows {allowed}: send fewer records"
             " at a time, or raise its batch_bytes_max",
         )
+
+
+def _resolve(future: asyncio.Future[wire.ProduceResponse], response: wire.ProduceResponse) -> None:
+    if not future.done():
+        future.set_result(response)
+
+
+def no_room(text: str = "this node holds too many unanswered messages") -> RequestRefused:
+    return RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
 
 
 def draining() -> RequestRefused:

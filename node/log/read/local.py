@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from cluster.interfaces import CorruptEntry, CorruptRow
+from node.base.background.timing import backoff_s
 from node.base.records.batches import pieces
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.ingest import BYTES_LIMIT
@@ -50,7 +51,7 @@ class Cursor:
     @property
     def pause_s(self) -> float:
         """The delay before the next attempt."""
-        return min(_PAUSE_S * 2.0 ** min(self.failures, 10), _PAUSE_S_MAX)
+        return backoff_s(self.failures + 1, _PAUSE_S, _PAUSE_S_MAX)
 
 
 class LocalSource:

@@ -22,9 +22,9 @@ from node.base.background.coalescer import Coalescer
 from node.base.background.timing import wait_at_most
 from node.base.records.ingest import BatchLimits
 from node.base.rpc.call import HOLD_S, Deadline
-from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
+from node.base.rpc.errors import RequestRefused, refused_of
 from node.log.produce.batch import Budget
-from node.log.produce.service import draining
+from node.log.produce.service import draining, no_room
 from node.log.redis_streams.batch import Added, EntryBatch, NewEntry, added_of, pause_if_large
 from node.log.redis_streams.leader import EntryLeader
 from node.store.metadata.partition_router import PartitionRouter
@@ -118,8 +118,7 @@ class EntryService:
                 async with asyncio.timeout_at(deadline.at):
                     await self._budget.given()
             except TimeoutError:
-                text = "this node holds as many unanswered entries as it may"
-                raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS) from None
+                raise no_room("this node holds as many unanswered entries as it may") from None
 
     def add(
         self, group_id: int, limits: BatchLimits, entry: NewEntry, report: Reporter[T]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
 from typing import NamedTuple
@@ -12,12 +13,13 @@ from typing import NamedTuple
 from node.base.counters import NodeCounters
 from node.base.records.delay_header import delayed_copy
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
+from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import BYTES_PER_US
 from node.base.work.runners import PacedWork
 from node.log.produce.fan_out_window import is_wide
 from node.log.produce.publications import Outcome
 from node.log.produce.publisher import Publisher
+from node.log.produce.service import no_room
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.service import TransientQueues
@@ -56,38 +58,20 @@ class RoutedMessage(NamedTuple):
 RefusalListener = Callable[[RoutedMessage, str | None, RequestRefused], None]
 
 
+@dataclass(slots=True, eq=False)
 class _Completion:
     """Calls `done` when every part of a submission has been answered."""
 
-    __slots__ = (
-        "_done",
-        "_work",
-        "failures",
-        "messages",
-        "missing",
-        "refused",
-        "sequence",
-        "unanswered",
-    )
-
-    def __init__(
-        self,
-        messages: Sequence[RoutedMessage],
-        failures: Failures,
-        done: Callable[[Failures], None],
-        work: PacedWork,
-        sequence: CopySequence,
-    ) -> None:
-        self.sequence = sequence
-        self.messages = messages
-        self.failures = failures
-        self.unanswered = 1  # The submission itself is one part, until all copies are handed over.
-        # These hold, by place, how many copies were not stored without being a failure, and a
-        # queue's reason.
-        self.missing: dict[int, int] = {}
-        self.refused: dict[int, RequestRefused] = {}
-        self._done = done
-        self._work = work
+    messages: Sequence[RoutedMessage]
+    failures: Failures
+    _done: Callable[[Failures], None]
+    _work: PacedWork
+    sequence: CopySequence
+    unanswered: int = 1  # The submission itself is one part, until all copies are handed over.
+    # These hold, by place, how many copies were not stored without being a failure, and a queue's
+    # reason.
+    missing: dict[int, int] = field(default_factory=dict)
+    refused: dict[int, RequestRefused] = field(default_factory=dict)
 
     def fail(self, place: int, failure: RequestRefused) -> None:
         """Keeps a failure that is worth a retry in preference to a final one."""
@@ -378,8 +362,3 @@ def _slices(messages: Sequence[RoutedMessage]) -> Iterator[Sequence[RoutedMessag
             first, size = place, 0
         size += COPY_BYTES * route.extra_copies + (len(data) if route.targets else 0)
     yield messages[first:]
-
-
-def no_room() -> RequestRefused:
-    text = "this node holds too many unanswered messages"
-    return RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)

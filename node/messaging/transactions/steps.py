@@ -19,10 +19,10 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S, wait_at_most
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
-from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
+from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.fan_out import ask_all
 from node.log.produce.batch import Budget
-from node.log.produce.service import ProduceService, draining
+from node.log.produce.service import ProduceService, draining, no_room
 from node.messaging.routing.copies import RoutedMessage
 from node.messaging.transactions.attempts import RunningAttempts
 from node.messaging.transactions.coordinators import Caller, Coordinators
@@ -145,8 +145,7 @@ class StepRunner:
         if self._is_stopping:
             raise draining()
         if not self._budget.fits(work.size):
-            text = "this node runs as many steps of transactions as it may"
-            raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
+            raise no_room("this node runs as many steps of transactions as it may")
         self._transient.check_room(work.transient)
 
     def _count(self, messages: Sequence[RoutedMessage]) -> None:

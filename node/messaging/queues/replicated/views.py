@@ -91,18 +91,12 @@ class QueueViews:
         leader = await self._leader(local, request.subscription_id)
         if request.is_poll:
             local.note_pull(request.subscription_id)
-        if request.renew:
-            leader.lifetime.renew()
-            await leader.idle_mark.record_use()
-        return _counts(local, leader)
+        return await _counts(local, leader, renew=request.renew)
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         leader = await self._leader(local, request.subscription_id)
         leader.lifetime.claim()
-        if request.renew:
-            leader.lifetime.renew()
-            await leader.idle_mark.record_use()
-        return _counts(local, leader)
+        return await _counts(local, leader, renew=request.renew)
 
     async def _release(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         (await self._leader(local, request.subscription_id)).lifetime.release()
@@ -143,7 +137,10 @@ class QueueViews:
             await self._declarations.delete(queue, BrokerCall())
 
 
-def _counts(local: LocalReplica, leader: QueueLeader) -> pb.QueueInfo:
+async def _counts(local: LocalReplica, leader: QueueLeader, *, renew: bool) -> pb.QueueInfo:
+    if renew:
+        leader.lifetime.renew()
+        await leader.idle_mark.record_use()
     blocking = blocking_transaction(local)
     return pb.QueueInfo(
         ready_messages=leader.scheduler.ready_records + leader.reserves.records,
