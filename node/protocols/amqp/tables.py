@@ -118,14 +118,6 @@ def decode_table(content: bytes, values_max: int = VALUES_MAX) -> dict[str, Fiel
         raise MalformedTable("a table is truncated") from error
 
 
-def read_table(data: bytes, at: int) -> tuple[dict[str, FieldValue], int]:
-    """Decodes the table whose length prefix is at `at`, and returns the position after it."""
-    end = at + 4 + int.from_bytes(data[at : at + 4])
-    if end > len(data):
-        raise MalformedTable("a table is truncated")
-    return decode_table(data[at + 4 : end]), end
-
-
 def raw_fields(content: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yields the name and the unchanged encoding of each field of a valid table."""
     at = 0

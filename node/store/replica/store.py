@@ -175,7 +175,7 @@ class PartitionStore:
         for entry in entries:
             if entry.kind != _COMMAND:
                 machine.skip(entry.index)
-                if entry.kind == _CONFIGURATION and entry.term > self._log.term(entry.index - 1):
+                if is_recovery(entry, self._log.term(entry.index - 1)):
                     machine.lost_majority()
                 replies.append(None)
                 self._finished.add(entry.index, entry.size)
@@ -638,6 +638,11 @@ class PartitionStore:
     def _notify_listeners(self) -> None:
         for listener in self.listeners:
             listener()
+
+
+def is_recovery(entry: Entry, previous_term: int) -> bool:
+    """Returns whether a forced recovery wrote the entry: it begins a term with a configuration."""
+    return entry.kind == _CONFIGURATION and entry.term > previous_term
 
 
 def row_bytes(row: RecordRow) -> int:

@@ -19,7 +19,7 @@ from node.partition.offset_bits import bits_at, run_bits, runs
 from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
 from node.partition.transaction_steps import abort_transactions
 from node.store.replica import codec
-from node.store.replica.store import index_row
+from node.store.replica.store import index_row, is_recovery
 from node.store.salvage.replica import StoredReplica
 from node.store.storage.record_index import RecordIndex, RecordRow
 
@@ -224,7 +224,7 @@ class _Replay:
                 self._pass_row(row)
                 row = next(rows, None)
             self._pass(entry.index - 1, machine.next_offset)
-            if entry.kind is EntryKind.CONFIGURATION and entry.term > self._term:
+            if is_recovery(entry, self._term):
                 machine.lost_majority()
             command, self._term = _command(entry), entry.term
             if not isinstance(command, c.Append):

@@ -27,7 +27,7 @@ def test_pika_and_we_read_each_others_tables():
     moment = datetime.fromtimestamp(1_700_000_000, UTC)
     pieces = []
     pika.data.encode_table(pieces, {**COMMON, "time": moment})
-    ours, _ = tables.read_table(b"".join(pieces), 0)
+    ours = tables.decode_table(b"".join(pieces)[4:])
     assert ours == {**COMMON, "time": 1_700_000_000}
     assert type(ours["time"]) is EpochSeconds
     assert pika.data.decode_table(encode_table(ours), 0)[0] == {**COMMON, "time": moment}
