@@ -16,13 +16,14 @@ from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import InvalidArgument, queue_config
+from node.protocols.amqp.channel import AmqpModules
 from node.protocols.amqp.connection import AmqpConnection, SharedByConnections
 from node.protocols.amqp.envelopes import open_envelope
 from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.frames import HEARTBEAT, PROTOCOL_HEADER, content_frames
 from node.protocols.amqp.messages import outgoing
 from node.protocols.amqp.method_codec import METHODS, decode_method, encode_method, method_frame
-from node.protocols.amqp.parts import AmqpModules, AmqpParts
+from node.protocols.amqp.parts import AmqpParts
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.record_headers import headers_of
 from node.protocols.amqp.tables import EpochSeconds, MalformedTable, decode_table, encode_fields
@@ -118,7 +119,7 @@ class _CommandLog(asyncio.Transport):
     def _ignore(self, *_: Any, **__: Any) -> None:
         pass
 
-    publish = ack = nack = handle = _log
+    publish = settle = handle = _log
     delivered_messages = 0
     stored = settled = resume = _ignore
     write = set_write_buffer_limits = pause_reading = resume_reading = close = abort = _ignore
@@ -148,8 +149,9 @@ async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
     budget = MemoryBudget(receiving_bytes_max=128 << 20)
     server = ProtocolServer("amqp", node, Port(connections_max=0), idle_s=0, budget=budget)
     parts = AmqpParts(api=node.api, node=node, counted=server.counted, tasks=server.tasks)
-    module: Any = SimpleNamespace(for_channel=lambda _: log, handles=lambda _: False)
-    shared = SharedByConnections(parts, AmqpModules(module, module, module))
+    handler: Any = log
+    topology: Any = SimpleNamespace(handles=lambda _: False)
+    shared = SharedByConnections(parts, AmqpModules(lambda _: handler, lambda _: handler, topology))
     connection = AmqpConnection(server, shared)
     connection.connection_made(log)
     connection.data_received(_GREETING)

@@ -23,7 +23,7 @@ from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.exchanges.calls import RoutingApi
-from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, RoutedMessage
+from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, RefusedByAll, RoutedMessage
 from node.api.transactions.fenced import FencedTransactionApi, ProducerEpoch
 from node.base.background.timing import QUICK_RETRY_S
 from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
@@ -128,6 +128,12 @@ class TransactionApi:
         A transaction that creates schedules needs a `session` from `new_creating_session`.
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
+        if not (acks or session) and publisher.is_atomic(messages):
+            (refused,) = await publisher.store(messages)
+            # The settings of a bound, replicated queue do not abort a transaction.
+            if refused and (messages[0].route.targets or not isinstance(refused, RefusedByAll)):
+                raise refused
+            return
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             for first in range(0, len(messages), _CHECKED_AT_ONCE):
                 if first:

@@ -11,9 +11,11 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum, auto
-from typing import Any
+from typing import NamedTuple, Protocol
 
+from node.api.queues.consuming import Disposition
 from node.protocols.amqp import methods as m
+from node.protocols.amqp.consuming import ChannelConsuming
 from node.protocols.amqp.content import PartialMessage, unexpected_frame
 from node.protocols.amqp.declarations import stripped
 from node.protocols.amqp.errors import (
@@ -32,7 +34,11 @@ from node.protocols.amqp.method_codec import (
     method_ids,
 )
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
-from node.protocols.amqp.parts import ChannelHost, ConsumingSide, PublishingSide, Waiting
+from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink, Waiting
+from node.protocols.amqp.publishing import ChannelPublishing
+from node.protocols.amqp.topology import TopologyMethods
+from node.protocols.connection.intake import Intake
+from node.protocols.connection.output import Output
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from quorumq.v1.connections_pb2 import ChannelInfo
 
@@ -53,6 +59,29 @@ _PUBLISHING = (m.ConfirmSelect, m.TxSelect, m.TxCommit, m.TxRollback)
 
 # This is a method with properties and a body. A number stands for a body above the size limit.
 _Command = tuple[bytes, bytes, bytes | int]
+
+
+class AmqpModules(NamedTuple):
+    """Provides the handlers of a channel's methods."""
+
+    publishing: Callable[[ChannelLink], ChannelPublishing]
+    consuming: Callable[[ChannelLink], ChannelConsuming]
+    topology: TopologyMethods
+
+
+class ChannelHost(ConnectionLink, Protocol):
+    """Describes a connection to its channels."""
+
+    parts: AmqpParts
+    modules: AmqpModules
+    intake: Intake
+    output: Output
+    has_failed: bool
+
+    def remove_channel(self, channel: AmqpChannel) -> None: ...
+
+    def report(self, error: AmqpError, what: str) -> None:
+        """Counts and logs an error."""
 
 
 class _ChannelPhase(IntEnum):
@@ -80,8 +109,8 @@ class AmqpChannel:
         self.is_direct = True
         self.last_queue = ""
         self.task: asyncio.Task[None] | None = None
-        self._publishing: PublishingSide | None = None
-        self._consuming: ConsumingSide | None = None
+        self._publishing: ChannelPublishing | None = None
+        self._consuming: ChannelConsuming | None = None
         self._partial: PartialMessage | None = None
         self._backlog: deque[_Command] | None = None
         self._current = b""  # This is the method for which the task waits.
@@ -94,19 +123,19 @@ class AmqpChannel:
         return self._phase >= _FAILED
 
     @property
-    def publishing(self) -> Any:
+    def publishing(self) -> ChannelPublishing:
         if self._publishing is None:
-            self._publishing = self.connection.modules.publishing.for_channel(self)
+            self._publishing = self.connection.modules.publishing(self)
         return self._publishing
 
     @property
-    def consuming(self) -> Any:
+    def consuming(self) -> ChannelConsuming:
         if self._consuming is None:
-            self._consuming = self.connection.modules.consuming.for_channel(self)
+            self._consuming = self.connection.modules.consuming(self)
         return self._consuming
 
     @property
-    def used_consuming(self) -> ConsumingSide | None:
+    def used_consuming(self) -> ChannelConsuming | None:
         """Returns the consuming side without creating it."""
         return self._consuming
 
@@ -225,25 +254,22 @@ class AmqpChannel:
 
     def _execute(self, payload: bytes, properties: bytes, body: bytes | int) -> Waiting:
         count = self.connection.parts.counted.count
-        waiting: Waiting
         if properties:
             count("basic.publish")
             if isinstance(body, int):
                 limit = f"configured max size {MESSAGE_BYTES_MAX}"
                 raise precondition_failed(f"message size {body} is larger than {limit}")
-            waiting = self.publishing.publish(payload, properties, body)
-            return waiting
+            return self.publishing.publish(payload, properties, body)
         if len(payload) == _SETTLEMENT.size:
             ids, tag, bits = _SETTLEMENT.unpack(payload)
             if ids == _ACK:
                 count("basic.ack")
-                waiting = self.consuming.ack(tag, bool(bits & 1))
-                return waiting
+                return self.consuming.settle(tag, bool(bits & 1), Disposition.ACKNOWLEDGE)
             if ids in (_NACK, _REJECT):
                 count("basic.nack" if ids == _NACK else "basic.reject")
                 bits = bits if ids == _NACK else bits << 1
-                waiting = self.consuming.nack(tag, bool(bits & 1), bool(bits & 2))
-                return waiting
+                disposition = Disposition.REQUEUE if bits & 2 else Disposition.REJECT
+                return self.consuming.settle(tag, bool(bits & 1), disposition)
         method = decode_method(payload)
         count(method.NAME)
         return self._dispatch(method)

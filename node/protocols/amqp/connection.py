@@ -21,15 +21,16 @@ from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import handshake, sasl
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.channel import AmqpChannel
+from node.protocols.amqp.channel import AmqpChannel, AmqpModules
 from node.protocols.amqp.closing import CLOSE_OK_S_MAX, ClosingSequence
+from node.protocols.amqp.consuming import ChannelConsuming
 from node.protocols.amqp.content import unexpected_frame
 from node.protocols.amqp.errors import AmqpError, ReplyCode, error_of, not_allowed
 from node.protocols.amqp.frame_input import FrameInput
 from node.protocols.amqp.frames import HEARTBEAT, HEARTBEAT_FRAME, METHOD_FRAME, PROTOCOL_HEADER
 from node.protocols.amqp.method_codec import AmqpMethod, decode_method, method_frame, method_ids
 from node.protocols.amqp.options import FRAME_BYTES_MIN, NODE_CHANNELS_MAX
-from node.protocols.amqp.parts import AmqpModules, AmqpParts, ConsumingSide, Waiting
+from node.protocols.amqp.parts import AmqpParts, Waiting
 from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import HeartbeatTimer
@@ -168,7 +169,7 @@ class AmqpConnection(ClientConnection):
             if (side := self._channels[number].used_consuming) is not None:
                 yield from side.consumers()
 
-    def _consuming_sides(self) -> Iterator[ConsumingSide]:
+    def _consuming_sides(self) -> Iterator[ChannelConsuming]:
         return filter(None, (channel.used_consuming for channel in self._channels.values()))
 
     # --- input

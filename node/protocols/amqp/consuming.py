@@ -6,10 +6,17 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
-from typing import Any
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.consuming import ConsumerConflict, Disposition, MessageSource
+from node.api.queues.ledger import (
+    SETTLED_PER_TURN,
+    Settlement,
+    Tagged,
+    by_consumer,
+    enlist,
+    receipt_of,
+)
 from node.api.queues.named_queues import QueueHandle
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
@@ -20,9 +27,9 @@ from node.protocols.amqp.deliveries import (
     NO_PREFETCH_LIMIT,
     WATCHED_FROM,
     ChannelConsumer,
-    DeliveryLedger,
+    ChannelDeliveries,
+    Delivery,
     NodeDeliveries,
-    TakenDeliveries,
 )
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
@@ -32,39 +39,24 @@ from quorumq.v1 import connections_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
 CONSUMERS_MAX = 10_000  # per connection
-_SETTLED_PER_TURN = 5_000
 # See `_favour_next`.
 _HEAD_START_S, _HEAD_START_EVERY_S = 0.05, 0.5
 
 
-class AmqpConsuming:
-    """Creates the consuming side of each channel."""
-
-    def __init__(self, parts: AmqpParts) -> None:
-        self._parts = parts
-        self._deliveries = NodeDeliveries()
-
-    def for_channel(self, channel: ChannelLink) -> ChannelConsuming:
-        return ChannelConsuming(self._parts, channel, self._deliveries)
-
-    async def close(self) -> None:
-        """Has nothing to release, because each channel returns its own messages."""
-
-
 class ChannelConsuming:
-    """Implements `ConsumingSide`. `reply_address` is set while the channel consumes replies."""
+    """Serves the consumers of one channel. `reply_address` is set while it consumes replies."""
 
     def __init__(self, parts: AmqpParts, channel: ChannelLink, node: NodeDeliveries) -> None:
         self.channel = channel
-        self.ledger = DeliveryLedger(node, self.resume)
+        self.ledger = ChannelDeliveries(node, self.resume)
         self.reply_address: str | None = None
         self._parts = parts
         self._consumers: dict[str, ChannelConsumer] = {}
         self._reply_consumer: ChannelConsumer | None = None
         self._unflushed: dict[MessageSource, None] = {}
         self._departed: list[QueueHandle] = []  # Each has lost a consumer since the last flush.
-        self._held: list[tuple[TakenDeliveries, Disposition]] | None = None  # in a transaction
-        self._slices: deque[tuple[TakenDeliveries, Disposition]] = deque()  # See `_settle`.
+        self._held: list[Settlement[Delivery]] | None = None  # in a transaction
+        self._slices: deque[tuple[Tagged[Delivery], Disposition]] = deque()  # See `_settle`.
         self._slices_done = asyncio.Event()
         self._stall_watches = KeyedTasks(self._parts.tasks, "stall watch")
         self._is_closed = self._has_new_prefetch = False
@@ -73,6 +65,7 @@ class ChannelConsuming:
         self._next_head_start_at = 0.0
 
     def handle(self, method: AmqpMethod) -> Waiting:
+        """Executes and answers basic.qos, consume, cancel, get, recover or recover-async."""
         match method:
             case m.BasicConsume():
                 return self._consume(method)
@@ -88,20 +81,22 @@ class ChannelConsuming:
                 # The reply precedes the redeliveries, which an in-memory queue sends at once.
                 if isinstance(method, m.BasicRecover):
                     self.channel.send_method(m.BasicRecoverOk())
-                self._settle(self.ledger.take(0, True), Disposition.REQUEUE)
+                self._settle(self.ledger.take_all(), Disposition.REQUEUE)
         return None
 
     def resume(self) -> None:
+        """Continues to deliver, because the connection has become writable."""
         for consumer in list(self._consumers.values()):
             if consumer.consumption is not None:
                 consumer.consumption.wake()
 
     def close(self) -> Waiting:
+        """Ends the consumers and returns unacknowledged messages. It is the last call."""
         self._is_closed = True
         for consumer in list(self._consumers.values()):
             self._remove(consumer)
         self.rollback()
-        self._settle(self.ledger.take(0, True), Disposition.REQUEUE)
+        self._settle(self.ledger.take_all(), Disposition.REQUEUE)
         return self._flush_if_possible() if self._unflushed else None
 
     # --- what operators see ----------------------------------------------------------------------
@@ -113,7 +108,7 @@ class ChannelConsuming:
     @property
     def held_messages(self) -> int:
         """Includes those whose settlement waits for a transaction's commit."""
-        return len(self.ledger.outstanding) + sum(len(taken) for taken, _ in self._held or ())
+        return len(self.ledger.outstanding) + sum(len(one.taken) for one in self._held or ())
 
     def describe(self, info: pb.ChannelInfo) -> None:
         info.consumer_prefetch = _limit(self.ledger.consumer_prefetch) or 0
@@ -159,16 +154,20 @@ class ChannelConsuming:
 
     # --- settling --------------------------------------------------------------------------------
 
-    def ack(self, tag: int, multiple: bool) -> Waiting:
-        self._dispose(self.ledger.take(tag, multiple), Disposition.ACKNOWLEDGE)
-        return None
-
-    def nack(self, tag: int, multiple: bool, requeue: bool) -> Waiting:
-        disposition = Disposition.REQUEUE if requeue else Disposition.REJECT
-        self._dispose(self.ledger.take(tag, multiple), disposition)
+    def settle(self, tag: int, multiple: bool, disposition: Disposition) -> Waiting:
+        """Executes basic.ack, nack or reject. With `multiple`, the tag 0 stands for all."""
+        if multiple and not tag:
+            taken = self.ledger.take_all()
+        elif not (taken := self.ledger.take(tag, multiple)):
+            raise errors.precondition_failed(f"unknown delivery tag {tag}")
+        if self._held is None:
+            self._settle(taken, disposition)
+        elif taken:
+            self._held.append(Settlement(taken, disposition))
         return None
 
     def settled(self) -> Waiting:
+        """Waits, if necessary, until earlier acknowledgements and rejections have taken effect."""
         return self._flush() if self._unflushed else None
 
     def hold(self) -> None:
@@ -180,24 +179,8 @@ class ChannelConsuming:
     async def committing(self) -> AsyncIterator[list[AckRequest]]:
         """Yields the held settlements that a broker transaction can include. If the block ends
         normally, they count as committed, and the others are executed."""
-        groups: dict[tuple[MessageSource, Disposition], TakenDeliveries] = {}
-        for taken, disposition in self._held or ():
-            for one in taken:
-                groups.setdefault((one[1][0].source, disposition), []).append(one)
-        acks: list[AckRequest] = []
-        afterwards: list[tuple[TakenDeliveries, Disposition]] = []
-        with ExitStack() as enlisted:
-            for (source, disposition), taken in groups.items():
-                for first in range(0, len(taken), _SETTLED_PER_TURN):
-                    if first:
-                        await asyncio.sleep(0)
-                    part, request = taken[first : first + _SETTLED_PER_TURN], None
-                    # A lost lease has the effect of a requeue, which therefore cannot fail.
-                    if disposition is not Disposition.REQUEUE:
-                        receipts = [receipt for _, (_, receipt) in part]
-                        request = enlisted.enter_context(source.enlist(receipts, disposition))
-                    afterwards.append((part, Disposition.COMMITTED if request else disposition))
-                    acks += [request] if request else []
+        with ExitStack() as stack:
+            acks, afterwards = await enlist(self._held or (), stack)
             yield acks
         if not self._is_closed:
             # Requeued messages return first, so that later ones cannot take the freed room.
@@ -208,27 +191,21 @@ class ChannelConsuming:
         """Executes what was held back. `settled` waits for the effect."""
         if held := self._held:
             self._held = []
-            for taken, disposition in held:
+            for taken, disposition, _ in held:
                 self._settle(taken, disposition)
 
     def rollback(self) -> None:
         if self._held:
-            self.ledger.restore([one for taken, _ in self._held for one in taken])
+            self.ledger.restore(self._held)
             self._held = []
 
-    def _dispose(self, taken: TakenDeliveries, disposition: Disposition) -> None:
-        if self._held is None:
-            self._settle(taken, disposition)
-        elif taken:
-            self._held.append((taken, disposition))
-
-    def _settle(self, taken: TakenDeliveries, disposition: Disposition) -> None:
+    def _settle(self, taken: Tagged[Delivery], disposition: Disposition) -> None:
         """Spreads a large settlement over turns of the event loop. Later ones follow it."""
-        if not self._slices and len(taken) <= _SETTLED_PER_TURN:
+        if not self._slices and len(taken) <= SETTLED_PER_TURN:
             self._settle_now(taken, disposition)
             return
-        for first in range(0, len(taken), _SETTLED_PER_TURN):
-            self._slices.append((taken[first : first + _SETTLED_PER_TURN], disposition))
+        for first in range(0, len(taken), SETTLED_PER_TURN):
+            self._slices.append((taken[first : first + SETTLED_PER_TURN], disposition))
         if not self.ledger.is_settling:
             self.ledger.is_settling = True
             self._slices_done.clear()
@@ -236,7 +213,7 @@ class ChannelConsuming:
 
     def _settle_slice(self) -> None:
         count = 0
-        while self._slices and count < _SETTLED_PER_TURN:
+        while self._slices and count < SETTLED_PER_TURN:
             count += len(self._slices[0][0])
             self._settle_now(*self._slices.popleft())
         if self._slices:
@@ -246,25 +223,20 @@ class ChannelConsuming:
             self._slices_done.set()
             self.resume()
 
-    def _settle_now(self, taken: TakenDeliveries, disposition: Disposition) -> None:
+    def _settle_now(self, taken: Tagged[Delivery], disposition: Disposition) -> None:
         ledger = self.ledger
         was_full = 0 < ledger.channel_prefetch <= ledger.unacknowledged
-        by_consumer: dict[ChannelConsumer, list[Any]] = {}
-        for _, (consumer, receipt) in taken:
-            if (receipts := by_consumer.get(consumer)) is None:
-                by_consumer[consumer] = [receipt]
-            else:
-                receipts.append(receipt)
+        groups: dict[ChannelConsumer, list[Delivery]] = by_consumer(taken)
         # A source may deliver at once, so all messages return before any consumer has room.
-        for consumer, receipts in by_consumer.items():
+        for consumer, deliveries in groups.items():
             self._unflushed[consumer.source] = None
-            consumer.source.settle(receipts, disposition)
-        for consumer, receipts in by_consumer.items():
+            consumer.source.settle(list(map(receipt_of, deliveries)), disposition)
+        for consumer, deliveries in groups.items():
             if consumer.consumption is not None:
-                consumer.unacknowledged -= len(receipts)
-                consumer.settled += len(receipts)
-                ledger.unacknowledged -= len(receipts)
-                ledger.node.unacknowledged -= len(receipts)
+                consumer.unacknowledged -= len(deliveries)
+                consumer.settled += len(deliveries)
+                ledger.unacknowledged -= len(deliveries)
+                ledger.node.unacknowledged -= len(deliveries)
                 if not was_full:
                     consumer.consumption.wake()
         if was_full:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from node.api.queues.consuming import Consumption, MessageSource, SourcedMessage
+from node.api.queues.ledger import (
+    DeliveryLedger,
+)
 from node.api.queues.named_queues import QueueHandle
 from node.base.rpc.errors import RequestRefused
-from node.protocols.amqp.errors import precondition_failed
 from node.protocols.amqp.frames import (
     BASIC_CLASS,
     BODY_FRAME,
@@ -40,7 +41,7 @@ _TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
 # These end one frame and begin the next. A content header begins with class, weight and body size.
 _TO_HEADER, _TO_BODY = struct.Struct(">cBHIHHQ"), struct.Struct(">cBHI")
 
-TakenDeliveries = list[tuple[int, tuple["ChannelConsumer", Any]]]
+Delivery = tuple["ChannelConsumer", Any]  # the consumer and the receipt
 
 
 @dataclass(slots=True)
@@ -50,8 +51,8 @@ class NodeDeliveries:
     unacknowledged: int = 0
 
 
-class DeliveryLedger:
-    """Maps each outstanding delivery tag to its consumer and receipt, but to no content.
+class ChannelDeliveries(DeliveryLedger[Delivery]):
+    """Adds a channel's prefetch limits to its ledger.
 
     `unacknowledged` counts what `channel_prefetch` limits, which leaves out basic.get. While a
     consumer is `favoured`, the others get none of the channel's room. While `is_settling`, no
@@ -59,34 +60,14 @@ class DeliveryLedger:
     """
 
     def __init__(self, node: NodeDeliveries, resume: Callable[[], None]) -> None:
+        super().__init__()
         self.node = node
         self.is_settling = False
         self.last_tag = 0
-        self.outstanding: OrderedDict[int, tuple[ChannelConsumer, Any]] = OrderedDict()
         self.consumer_prefetch = NO_PREFETCH_LIMIT
         self.channel_prefetch = self.unacknowledged = 0
         self.favoured: ChannelConsumer | None = None
         self._resume = resume
-
-    def take(self, tag: int, multiple: bool) -> TakenDeliveries:
-        """Removes one delivery, or all up to it. With `multiple`, the tag 0 stands for all."""
-        outstanding = self.outstanding
-        if multiple and not tag:
-            taken = list(outstanding.items())
-            outstanding.clear()
-            return taken
-        if tag not in outstanding:
-            raise precondition_failed(f"unknown delivery tag {tag}")
-        if not multiple:
-            return [(tag, outstanding.pop(tag))]
-        taken = [outstanding.popitem(last=False)]
-        while taken[-1][0] != tag:
-            taken.append(outstanding.popitem(last=False))
-        return taken
-
-    def restore(self, deliveries: TakenDeliveries) -> None:
-        """Makes deliveries outstanding again, because a transaction was rolled back."""
-        self.outstanding = OrderedDict(sorted([*self.outstanding.items(), *deliveries]))
 
     def end_favour(self) -> None:
         if self.favoured is not None:
@@ -105,7 +86,7 @@ class ChannelConsumer:
     def __init__(
         self,
         channel: ChannelLink,
-        ledger: DeliveryLedger,
+        ledger: ChannelDeliveries,
         queue: QueueHandle,
         tag: str,
         *,

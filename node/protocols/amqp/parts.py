@@ -8,21 +8,18 @@ connection; see `errors.error_of`.
 from __future__ import annotations
 
 import base64
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from cluster.tasks import TaskGroup
-from node.api.admin.connections.calls import ConsumerState
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.base.counters import ProtocolCounters
 from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.method_codec import AmqpMethod
-from node.protocols.connection.intake import Intake
 from node.protocols.connection.output import Output
 from node.protocols.connection.server import ServerParts
-from quorumq.v1.connections_pb2 import ChannelInfo
 
 Waiting = Awaitable[None] | None
 
@@ -65,7 +62,7 @@ class ConnectionLink(Protocol):
 
     @property
     def is_writable(self) -> bool:
-        """Deliveries must stop while this is false. `ConsumingSide.resume` is called afterwards."""
+        """Deliveries must stop while this is false. `ChannelConsuming.resume` follows."""
 
     def fail(self, error: AmqpError, ids: tuple[int, int] = (0, 0)) -> None:
         """Closes the connection. `ids` are those of the method that has failed."""
@@ -99,11 +96,11 @@ class ChannelLink(Protocol):
 
     @property
     def publishing(self) -> Any:
-        """Returns the channel's `PublishingSide`, which is created at its first use."""
+        """Returns the channel's `ChannelPublishing`, which is created at its first use."""
 
     @property
     def consuming(self) -> Any:
-        """Returns the channel's `ConsumingSide`, which is created at its first use."""
+        """Returns the channel's `ChannelConsuming`, which is created at its first use."""
 
     def send(self, frames: bytes) -> None:
         """Queues whole frames. All output of a turn of the event loop leaves in one write."""
@@ -118,96 +115,3 @@ class ChannelLink(Protocol):
 
     def queue_name(self, given: str) -> str:
         """Resolves the empty name to the queue that was declared last. Raises AmqpError."""
-
-
-class PublishingSide(Protocol):
-    """Handles the publishes, confirms and transactions of one channel."""
-
-    def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
-        """Takes a message whose method and properties have not been checked.
-
-        `method` is the whole payload of the method frame, so the exchange's length is at index 6.
-        `properties` starts with the property flags.
-        """
-
-    def handle(self, method: AmqpMethod) -> Waiting:
-        """Executes and answers confirm.select, tx.select, tx.commit or tx.rollback."""
-
-    def stored(self) -> Waiting:
-        """Waits, if necessary, until each earlier publish has been stored or has failed."""
-
-    def close(self) -> None:
-        """Releases the channel's state. It is the last call, and normally follows `stored`."""
-
-    def describe(self, info: ChannelInfo) -> None: ...
-
-
-class ConsumingSide(Protocol):
-    """Handles the consumers and the deliveries of one channel."""
-
-    @property
-    def delivered_messages(self) -> int: ...
-
-    @property
-    def held_messages(self) -> int: ...
-
-    def describe(self, info: ChannelInfo) -> None: ...
-
-    def consumers(self) -> Iterator[ConsumerState]: ...
-
-    def ack(self, tag: int, multiple: bool) -> Waiting: ...
-
-    def nack(self, tag: int, multiple: bool, requeue: bool) -> Waiting:
-        """Executes basic.nack or basic.reject."""
-
-    def handle(self, method: AmqpMethod) -> Waiting:
-        """Executes and answers basic.qos, consume, cancel, get, recover or recover-async."""
-
-    def settled(self) -> Waiting:
-        """Waits, if necessary, until earlier acknowledgements and rejections have taken effect."""
-
-    def resume(self) -> None:
-        """Continues to deliver, because the connection has become writable."""
-
-    def close(self) -> Waiting:
-        """Ends the consumers and returns unacknowledged messages. It is the last call."""
-
-
-class AmqpModule(Protocol):
-    """Holds the node-wide state of publishing or consuming. It is built from `AmqpParts` before
-    the node has joined its cluster."""
-
-    def for_channel(self, channel: ChannelLink) -> Any:
-        """Returns a new `PublishingSide` or `ConsumingSide`."""
-
-    async def close(self) -> None:
-        """Releases resources after all connections have closed."""
-
-
-class TopologyModule(Protocol):
-    """Executes the methods that manage exchanges, queues and bindings."""
-
-    def handles(self, method: AmqpMethod) -> bool: ...
-
-    async def handle(self, channel: ChannelLink, method: AmqpMethod) -> None: ...
-
-
-class AmqpModules(NamedTuple):
-    publishing: AmqpModule
-    consuming: AmqpModule
-    topology: TopologyModule
-
-
-class ChannelHost(ConnectionLink, Protocol):
-    """Describes a connection to its channels."""
-
-    parts: AmqpParts
-    modules: AmqpModules
-    intake: Intake
-    output: Output
-    has_failed: bool
-
-    def remove_channel(self, channel: Any) -> None: ...
-
-    def report(self, error: AmqpError, what: str) -> None:
-        """Counts and logs an error."""

@@ -46,20 +46,6 @@ _CLIENT_ERRORS = frozenset(
 )
 
 
-class AmqpPublishing:
-    """Holds what the publishing channels of a node share."""
-
-    def __init__(self, parts: AmqpParts) -> None:
-        self._parts = parts
-        self._budget = TransactionBudget()
-
-    def for_channel(self, channel: ChannelLink) -> ChannelPublishing:
-        return ChannelPublishing(self._parts, channel, self._budget)
-
-    async def close(self) -> None:
-        """Has nothing to release, because channels end their own transactions."""
-
-
 class ChannelPublishing:
     """Routes each message as it arrives, and submits the messages of a turn together."""
 
@@ -80,6 +66,11 @@ class ChannelPublishing:
         self._submissions = Progress()
 
     def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
+        """Takes a message whose method and properties have not been checked.
+
+        `method` is the whole payload of the method frame, so the exchange's length is at index 6.
+        `properties` starts with the property flags.
+        """
         last = self._last
         if last is not None and last[0] == method and last[1] == properties:
             envelope = last[2]
@@ -96,6 +87,7 @@ class ChannelPublishing:
         return self._publish_after_waiting(envelope, method, body)
 
     def handle(self, method: AmqpMethod) -> Waiting:
+        """Executes and answers confirm.select, tx.select, tx.commit or tx.rollback."""
         if isinstance(method, m.ConfirmSelect):
             self._select_confirms(method)
         elif isinstance(method, m.TxSelect):
@@ -111,10 +103,12 @@ class ChannelPublishing:
         return None
 
     def stored(self) -> Waiting:
+        """Waits, if necessary, until each earlier publish has been stored or has failed."""
         self._submit()
         return self._submissions.so_far()
 
     def close(self) -> None:
+        """Releases the channel's state. It is the last call, and normally follows `stored`."""
         self._submit()
         if self._transaction is not None:
             self._transaction.end()
@@ -272,13 +266,7 @@ class ChannelPublishing:
         new_context = self._channel.connection.new_context
         if self._publisher is None:
             self._publisher = await self._api.routing.open_publisher(new_context())
-        if acks or not self._publisher.is_atomic(messages):
-            transactions = self._api.transactions
-            await transactions.commit_buffered(self._publisher, messages, acks, new_context())
-        elif (refused := (await self._publisher.store(messages))[0]) is not None and (
-            messages[0].route.targets or not isinstance(refused, RefusedByAll)
-        ):
-            raise refused
+        await self._api.transactions.commit_buffered(self._publisher, messages, acks, new_context())
 
     async def _commit_in_parts(self, messages: list[RoutedMessage], returned: bytes) -> None:
         """Serves clusters below features.TRANSACTIONS. The messages are stored before the

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from node.api.transactions.buffer import TransactionBudget
+from node.protocols.amqp.channel import AmqpModules
 from node.protocols.amqp.connection import HANDSHAKE_S_MAX, AmqpConnection, SharedByConnections
-from node.protocols.amqp.consuming import AmqpConsuming
-from node.protocols.amqp.parts import AmqpModules, AmqpParts
-from node.protocols.amqp.publishing import AmqpPublishing
+from node.protocols.amqp.consuming import ChannelConsuming
+from node.protocols.amqp.deliveries import NodeDeliveries
+from node.protocols.amqp.parts import AmqpParts
+from node.protocols.amqp.publishing import ChannelPublishing
 from node.protocols.amqp.topology import TopologyMethods
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
@@ -25,7 +30,9 @@ class AmqpServer(ProtocolServer):
         )
         super().__init__("amqp", node, port, idle_s=HANDSHAKE_S_MAX, budget=budget)
         parts = AmqpParts(api=node.api, node=node, counted=self.counted, tasks=self.tasks)
-        modules = AmqpModules(AmqpPublishing(parts), AmqpConsuming(parts), TopologyMethods(parts))
+        publishing = partial(ChannelPublishing, parts, budget=TransactionBudget())
+        consuming = partial(ChannelConsuming, parts, node=NodeDeliveries())
+        modules = AmqpModules(publishing, consuming, TopologyMethods(parts))
         self.shared = SharedByConnections(parts, modules)
 
     def new_connection(self) -> AmqpConnection:
@@ -34,7 +41,3 @@ class AmqpServer(ProtocolServer):
     def start_draining(self) -> None:
         """Closes each connection with 320 as soon as the messages that it has sent are stored."""
         self.shut_down(_DRAIN_S)
-
-    async def close_modules(self) -> None:
-        await self.shared.modules.consuming.close()
-        await self.shared.modules.publishing.close()

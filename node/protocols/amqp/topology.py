@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class TopologyMethods:
-    """Implements `TopologyModule`."""
+    """Serves all channels of a node."""
 
     def __init__(self, parts: AmqpParts) -> None:
         self._parts = parts

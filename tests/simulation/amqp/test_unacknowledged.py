@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from node.api.queues import ledger
 from node.protocols.amqp import consuming, deliveries
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.stalls import STALLED_S_MAX
@@ -20,7 +21,8 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(deliveries, "NODE_UNACKNOWLEDGED_MAX", 50)
     for module in (deliveries, consuming):
         monkeypatch.setattr(module, "WATCHED_FROM", 10)
-    monkeypatch.setattr(consuming, "_SETTLED_PER_TURN", 7)
+    for module in (ledger, consuming):
+        monkeypatch.setattr(module, "SETTLED_PER_TURN", 7)
 
 
 @pytest.mark.longer

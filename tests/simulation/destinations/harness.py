@@ -69,7 +69,7 @@ class Consumer:
         """Returns and acknowledges exactly this many messages, and checks that no more follow."""
         taken = await self.take(count)
         for one in taken:
-            self.subscription.acknowledge(one.tag)
+            self.subscription.settle(one.tag)
         await asyncio.sleep(0.5)
         assert self.received == []
         return [one.message.body.decode() for one in taken]

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from tests.simulation.destinations.harness import DLQ, fails, simulated
@@ -82,13 +83,13 @@ async def test_a_transaction_sends_and_acknowledges_together(cluster):
     inputs = await jms.subscribe("in", prefetch=1)
     client.begin("tx")
     (good,) = await inputs.take()
-    inputs.subscription.acknowledge(good.tag, transaction="tx")
+    inputs.subscription.settle(good.tag, transaction="tx")
     (bad,) = await inputs.take()
     await jms.send("out", "rolled back", transaction="tx")
     client.rollback("tx")
     client.begin("tx")
-    assert inputs.subscription.acknowledge(good.tag, transaction="tx") == 1
-    inputs.subscription.poison(bad.tag, transaction="tx", cause="boom")
+    assert inputs.subscription.settle(good.tag, transaction="tx") == 1
+    inputs.subscription.settle(bad.tag, Disposition.REJECT, transaction="tx", cause="boom")
     inputs.subscription.close()
     await jms.send("out,topic://events", "result", transaction="tx")
     assert await outputs.bodies(0) == []
@@ -110,7 +111,7 @@ async def test_a_failed_send_rolls_its_transaction_back(cluster):
     await jms.send("in", "job")
     inputs = await jms.subscribe("in")
     jms.client.begin(1)
-    inputs.subscription.acknowledge((await inputs.take())[0].tag, transaction=1)
+    inputs.subscription.settle((await inputs.take())[0].tag, transaction=1)
     with fails(Problem.RESOURCE_LIMIT):
         await jms.send("out", *[bytes(8 << 20)] * 4, transaction=1)
     with fails(Problem.ROLLED_BACK):
@@ -158,7 +159,7 @@ async def test_a_transaction_whose_input_went_to_another_consumer_stores_nothing
     await jms.send("in", "job")
     inputs = await jms.subscribe("in", credit=1)
     jms.client.begin(1)
-    inputs.subscription.acknowledge((await inputs.take())[0].tag, transaction=1)
+    inputs.subscription.settle((await inputs.take())[0].tag, transaction=1)
     await jms.send("out", "result", transaction=1)
     cluster.network.isolate(1, cluster.nodes)
     await (await cluster.jms(2).subscribe("in")).take()
@@ -174,7 +175,7 @@ async def test_closing_returns_what_a_transaction_has_acknowledged(cluster):
     await jms.send("q", "1", "2")
     consumer = await jms.subscribe("q")
     jms.client.begin(1)
-    consumer.subscription.acknowledge((await consumer.take(2))[0].tag, transaction=1)
+    consumer.subscription.settle((await consumer.take(2))[0].tag, transaction=1)
     await jms.client.close()
     assert await (await cluster.jms().subscribe("q")).bodies(2) == ["1", "2"]
 
@@ -202,7 +203,7 @@ async def test_the_dead_letter_of_a_temporary_queue_names_it(cluster):
     await jms.client.create_temporary(parse_destination(name))
     await jms.send(name, "bad")
     consumer = await jms.subscribe(name)
-    consumer.subscription.poison((await consumer.take())[0].tag, cause="boom")
+    consumer.subscription.settle((await consumer.take())[0].tag, Disposition.REJECT, cause="boom")
     await jms.flush()
     (letter,) = await (await jms.subscribe(DLQ)).take()
     assert str(letter.message.original_destination) == name

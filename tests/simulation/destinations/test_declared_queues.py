@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.api.context import RequestContext
+from node.api.queues.consuming import Disposition
 from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
@@ -37,7 +38,7 @@ async def test_poisoned_messages_are_listed_and_redriven(cluster):
     await jms.send("pre,auto", *bodies, properties={"n": 1})
     consumer = await jms.subscribe("pre,auto")
     for one in await consumer.take(10):
-        consumer.subscription.poison(one.tag, cause="boom")
+        consumer.subscription.settle(one.tag, Disposition.REJECT, cause="boom")
     await jms.flush()
     await asyncio.sleep(1)
     found = await summary(cluster)
@@ -68,7 +69,7 @@ async def test_the_recommended_settings_keep_groups_on_several_partitions(cluste
         groups = {}
         for one in consumer.received:
             groups.setdefault(one.message.group_id, []).append(one.message.body)
-            consumer.subscription.acknowledge(one.tag)
+            consumer.subscription.settle(one.tag)
         assert groups
         assert all(bodies == [b"0", b"1", b"2", b"3"] for bodies in groups.values())
         consumer.subscription.close()

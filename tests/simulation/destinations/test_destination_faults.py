@@ -73,7 +73,7 @@ def test_each_message_is_stored_once_and_moved_once(seed):
                 while consumer.received:
                     message, tag, _ = consumer.received.pop(0)
                     jms.client.begin(1)
-                    consumer.subscription.acknowledge(tag, transaction=1)
+                    consumer.subscription.settle(tag, transaction=1)
                     await jms.send("results", f"{name} {message.body.decode()}", transaction=1)
                     await jms.client.commit(1)
                 await asyncio.sleep(0.1)

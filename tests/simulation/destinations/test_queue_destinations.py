@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.api.context import RequestContext
+from node.api.queues.consuming import Disposition
 from node.api.records import WireProtocol
 from node.base.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt, JavaShort
 from node.protocols.activemq.destinations.destination import parse_destination
@@ -71,9 +72,9 @@ async def test_prefetch_and_both_kinds_of_acknowledgement(cluster):
     assert consumer.received == []
     subscription = consumer.subscription
     assert subscription.tag_of(first[2].message.message_id) == first[2].tag
-    assert subscription.acknowledge(first[1].tag) == 1
-    assert subscription.acknowledge(first[1].tag) == 0
-    assert subscription.acknowledge(first[2].tag, cumulative=True) == 2
+    assert subscription.settle(first[1].tag) == 1
+    assert subscription.settle(first[1].tag) == 0
+    assert subscription.settle(first[2].tag, cumulative=True) == 2
     rest = await consumer.take(3)
     subscription.close(last_seen_tag=rest[0].tag)
     await jms.flush()
@@ -103,7 +104,7 @@ async def test_poisoned_and_expired_messages_reach_the_dead_letter_queue(cluster
     await jms.send("idle", "not persistent", expires_at_ms=expires_at_ms, is_persistent=False)
     await jms.send("q", "poison", properties={"n": 2})
     consumer = await jms.subscribe("q")
-    consumer.subscription.poison((await consumer.take())[0].tag, cause="boom")
+    consumer.subscription.settle((await consumer.take())[0].tag, Disposition.REJECT, cause="boom")
     await jms.flush()
     (poison,) = await (await jms.subscribe(DLQ, selector="n = 2")).take()
     assert poison.message.properties == {"n": 2, "dlqDeliveryFailureCause": "boom"}
@@ -127,11 +128,11 @@ async def test_amqp_shares_the_queue_whoever_has_created_it(cluster):
     channel.publish("theirs", b"from amqp")
     consumer = await jms.subscribe("theirs")
     (first,) = await consumer.take()
-    consumer.subscription.release(first.tag)
+    consumer.subscription.settle(first.tag, Disposition.REQUEUE)
     (second,) = await consumer.take()
     assert second.message.message_id == first.message.message_id != ""
     # This queue has no dead-letter exchange.
-    consumer.subscription.poison(second.tag, cause="boom")
+    consumer.subscription.settle(second.tag, Disposition.REJECT, cause="boom")
     await jms.flush()
     (letter,) = await (await jms.subscribe(DLQ)).take()
     assert (letter.message.body, str(letter.message.original_destination)) == (
@@ -179,7 +180,7 @@ async def test_an_acknowledgement_after_the_loss_of_its_lease_is_not_confirmed(c
     other = await cluster.jms(2).subscribe("q")
     assert (await other.take())[0].redeliveries == 1
     cluster.network.heal()
-    consumer.subscription.acknowledge(held.tag)
+    consumer.subscription.settle(held.tag)
     with fails(Problem.ACKNOWLEDGEMENT_LOST):
         await jms.flush()
     await jms.flush()

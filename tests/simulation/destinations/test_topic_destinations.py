@@ -6,6 +6,7 @@ import pytest
 
 from node.api.context import RequestContext
 from node.api.destinations.directory import matches
+from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as queues
@@ -164,7 +165,7 @@ async def test_a_durable_subscription_is_resumed_replaced_and_removed(cluster):
     resumed = await jms.subscribe("topic://t", durable_name="d", selector="n = 1", credit=1)
     (taken,) = await resumed.take()
     assert (taken.message.body, str(taken.message.destination)) == (b"1", "topic://t")
-    resumed.subscription.poison(taken.tag)
+    resumed.subscription.settle(taken.tag, Disposition.REJECT)
     resumed.subscription.close()
     await jms.flush()
     assert (await cluster.queue("durable:app:d")).ready_messages == 1

@@ -24,9 +24,6 @@ class Delivered(NamedTuple):
     record: Record | None
 
 
-Taken = list[tuple[int, Delivered]]  # by rising tag
-
-
 class Attachment(Protocol):
     """Describes a `Consumption` or a browser."""
 

@@ -8,10 +8,15 @@ from functools import partial
 
 from node.api.exchanges.publishing import PATIENCE_S
 from node.api.queues.consuming import Disposition, SettlingSource
+from node.api.queues.ledger import (
+    Tagged,
+    by_consumer,
+    receipt_of,
+)
 from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
-from node.protocols.activemq.destinations.feeds import Delivered, Feed, Taken
+from node.protocols.activemq.destinations.feeds import Delivered, Feed
 from node.protocols.activemq.destinations.parts import ClientParts
 from quorumq.v1.queues_pb2 import DeathOrigin
 
@@ -20,7 +25,7 @@ CAUSE_BYTES_MAX = 1_000
 _SOURCES_MAX = 256
 
 
-class _Round:
+class _Unflushed:
     """Collects the settlements between two flushes."""
 
     __slots__ = ("failure", "sources", "tasks")
@@ -47,20 +52,15 @@ class _Round:
 
 
 class Settlements:
-    """Settles in the background."""
+    """Passes settlements to their sources without waiting. `flush` reports their failures."""
 
     def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
-        self._round: _Round | None = None
+        self._round: _Unflushed | None = None
         self._flushes = Progress()
 
-    def settle(self, taken: Taken, disposition: Disposition, cause: str = "") -> None:
-        by_feed: dict[Feed, list[Delivered]] = {}
-        for _, delivered in taken:
-            if (same := by_feed.get(delivered.feed)) is None:
-                by_feed[delivered.feed] = [delivered]
-            else:
-                same.append(delivered)
+    def settle(self, taken: Tagged[Delivered], disposition: Disposition, cause: str = "") -> None:
+        by_feed: dict[Feed, list[Delivered]] = by_consumer(taken)
         for feed, deliveries in by_feed.items():
             feed.held -= len(deliveries)
             current = self.touch(feed.source)
@@ -70,14 +70,14 @@ class Settlements:
                 continue
             # A lost lease has the effect of a release, which therefore cannot fail.
             is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
-            receipts = [delivered.receipt for delivered in deliveries]
+            receipts = list(map(receipt_of, deliveries))
             on_lost = current.note_loss if is_final else None
             feed.source.settle(receipts, disposition, reason=cause, on_lost=on_lost)
 
-    def touch(self, source: SettlingSource) -> _Round:
+    def touch(self, source: SettlingSource) -> _Unflushed:
         """Makes the next flush include the source."""
         if (current := self._round) is None:
-            current = self._round = _Round()
+            current = self._round = _Unflushed()
         current.sources[source] = None
         if len(current.sources) > _SOURCES_MAX:
             sources, current.sources = current.sources, {source: None}
@@ -85,7 +85,7 @@ class Settlements:
         return current
 
     def flush(self) -> Awaitable[DestinationError | None] | None:
-        """Returns what completes with the failure of any settlement since the last call."""
+        """Returns an awaitable for the failure of any settlement since the last call."""
         earlier, (current, self._round) = self._flushes.so_far(), (self._round, None)
         if current is None:
             return earlier
@@ -97,7 +97,7 @@ class Settlements:
         return asyncio.shield(task)
 
     async def _finish(
-        self, current: _Round, earlier: Awaitable[None] | None
+        self, current: _Unflushed, earlier: Awaitable[None] | None
     ) -> DestinationError | None:
         if current.tasks:
             await asyncio.wait(list(current.tasks))
@@ -106,7 +106,9 @@ class Settlements:
             await earlier
         return current.failure
 
-    async def _flush_sources(self, sources: dict[SettlingSource, None], current: _Round) -> None:
+    async def _flush_sources(
+        self, sources: dict[SettlingSource, None], current: _Unflushed
+    ) -> None:
         try:
             for source in sources:
                 await self._parts.patiently(partial(_flush, source))
@@ -114,10 +116,10 @@ class Settlements:
             current.note_refusal(refused)
 
     async def _copy_and_acknowledge(
-        self, feed: Feed, deliveries: list[Delivered], cause: str, current: _Round
+        self, feed: Feed, deliveries: list[Delivered], cause: str, current: _Unflushed
     ) -> None:
         """A failure between the two steps leaves the messages in both queues."""
-        receipts = [delivered.receipt for delivered in deliveries]
+        receipts = list(map(receipt_of, deliveries))
         try:
             for one in deliveries:
                 async with asyncio.timeout(PATIENCE_S):

@@ -3,28 +3,45 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
+from enum import Enum, auto
 from itertools import takewhile
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.consuming import Disposition
+from node.api.queues.ledger import (
+    DeliveryLedger,
+    Settlement,
+)
 from node.base.background.timing import wait_at_most
 from node.base.filters.jms_fields import EXPIRED_CAUSE
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
-from node.protocols.activemq.destinations.feeds import Delivered, Feed, Taken
+from node.protocols.activemq.destinations.feeds import Delivered, Feed
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.settling import Settlements, fitted_cause
-from node.protocols.activemq.destinations.transactions import HeldSettlement, OpenTransactions
+from node.protocols.activemq.destinations.transactions import Held, OpenTransactions
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 UNACKNOWLEDGED_MAX = 100_000
 _DRAIN_S, _DRAIN_ATTEMPTS = 0.25, 8
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
+
+
+class _SubscriptionPhase(Enum):
+    """A subscription only moves down this list, and may skip phases."""
+
+    NEW = auto()  # Its feeds are attached, but it has no room until the first `wake`.
+    RUNNING = auto()
+    FAILED = auto()  # It has no feeds, but its deliveries can still be settled.
+    CLOSED = auto()  # Its deliveries have returned to their queues.
+
+
+_NEW, _RUNNING, _FAILED, _CLOSED = _SubscriptionPhase
 
 
 class Subscription:
@@ -46,7 +63,6 @@ class Subscription:
         self.options = options
         self.prefetch = options.prefetch  # Call `wake` after changing it.
         self.feeds: dict[str, Feed] = {}  # by storage id
-        self.is_stopped = False
         self.on_stop: list[Callable[[], object]] = []
         self.on_close: list[Callable[[], object]] = []
         self._receiver = receiver
@@ -54,8 +70,9 @@ class Subscription:
         self._settlements = settlements
         self._transactions = transactions
         self._tags = tags
-        self._outstanding: OrderedDict[int, Delivered] = OrderedDict()
-        self._is_started = self._is_closed = self._is_wake_due = False
+        self._ledger: DeliveryLedger[Delivered] = DeliveryLedger()
+        self._phase = _NEW
+        self._is_wake_due = False
         self._wakes = 0
         self._start: asyncio.Event | None = None
         self._delivery: asyncio.Event | None = None
@@ -63,10 +80,15 @@ class Subscription:
     @property
     def unacknowledged(self) -> int:
         """Counts the messages that are neither settled nor acknowledged in a transaction."""
-        return len(self._outstanding)
+        return len(self._ledger.outstanding)
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._phase in (_FAILED, _CLOSED)
 
     def wake(self) -> None:
-        self._is_started = True
+        if self._phase is _NEW:
+            self._phase = _RUNNING
         if self._start is not None:
             self._start.set()
         if len(self.feeds) == 1:
@@ -76,52 +98,46 @@ class Subscription:
             asyncio.get_running_loop().call_soon(self._wake_all)
 
     def resume(self) -> None:
-        if self._is_started:
+        if self._phase is _RUNNING:
             self.wake()
 
     def tag_of(self, message_id: str) -> int | None:
         """Finds an unacknowledged message, beginning with the oldest."""
-        outstanding = self._outstanding.items()
+        outstanding = self._ledger.outstanding.items()
         return next((tag for tag, one in outstanding if one.message_id == message_id), None)
 
-    def acknowledge(
+    def settle(
         self,
         tag: int,
-        *,
-        cumulative: bool = False,
-        first: int = 0,
-        transaction: Hashable | None = None,
-    ) -> int:
-        """A cumulative acknowledgement leaves out the tags below `first`."""
-        return self._dispose(tag, cumulative, first, transaction, Disposition.ACKNOWLEDGE, "")
-
-    def poison(
-        self,
-        tag: int,
+        disposition: Disposition = Disposition.ACKNOWLEDGE,
         *,
         cumulative: bool = False,
         first: int = 0,
         transaction: Hashable | None = None,
         cause: str = "",
     ) -> int:
-        """Moves messages to ActiveMQ.DLQ."""
-        cause = fitted_cause(cause)
-        return self._dispose(tag, cumulative, first, transaction, Disposition.REJECT, cause)
+        """Leaves out the tags below `first`. Rejected messages move to ActiveMQ.DLQ."""
+        within = None if transaction is None else self._transactions.get(transaction)
+        if taken := self._ledger.take(tag, cumulative, first):
+            cause = cause and fitted_cause(cause)
+            if within is None:
+                self._settlements.settle(taken, disposition, cause)
+            else:
+                held = within.settlements.setdefault(self._restore, [])
+                held.append(Settlement(taken, disposition, cause))
+            self.resume()
+        return len(taken)
 
     def expire(self, tag: int, *, cumulative: bool = False, first: int = 0) -> int:
         """Treats messages that have expired in the client like those that expire in their queue."""
-        taken = self._take(tag, cumulative, first)
+        taken = self._ledger.take(tag, cumulative, first)
         for one in taken:
             disposition = (
                 Disposition.ACKNOWLEDGE if one[1].feed.drops_rejected else Disposition.REJECT
             )
-            self._settle([one], disposition, EXPIRED_CAUSE)
+            self._settlements.settle([one], disposition, EXPIRED_CAUSE)
         self.resume()
         return len(taken)
-
-    def release(self, tag: int, *, cumulative: bool = False, first: int = 0) -> int:
-        """Returns messages to their queue, as redeliveries."""
-        return self._dispose(tag, cumulative, first, None, Disposition.REQUEUE, "")
 
     async def drain(self) -> None:
         """Serves a pull: returns when the receiver has no room or no message is ready for it."""
@@ -149,17 +165,14 @@ class Subscription:
         Those above `last_seen_tag` do not count as delivered. Messages that an open transaction
         has acknowledged stay with it.
         """
-        self._is_closed = True
-        self._stop()
+        self._stop(_CLOSED)
         while self.on_close:
             self.on_close.pop()()
-        taken = list(self._outstanding.items())
-        self._outstanding.clear()
-        seen = taken
+        seen = taken = self._ledger.take_all()
         if last_seen_tag is not None:
             seen = list(takewhile(lambda one: one[0] <= last_seen_tag, taken))
-        self._settle(seen, Disposition.REQUEUE)
-        self._settle(taken[len(seen) :], Disposition.RETURN)
+        self._settlements.settle(seen, Disposition.REQUEUE)
+        self._settlements.settle(taken[len(seen) :], Disposition.RETURN)
 
     def states(self) -> Iterator[ConsumerState]:
         """Describes the consumer to operators, once for each of its queues and topics."""
@@ -186,16 +199,16 @@ class Subscription:
             feed.stop()
             return
         self.feeds[key] = feed
-        if self._is_started:
+        if self._phase is _RUNNING:
             feed.wake()
 
     def room(self) -> int:
-        if not self._is_started or self.is_stopped:
+        if self._phase is not _RUNNING:
             return 0
         limit = UNACKNOWLEDGED_MAX
         if self.prefetch is not None and not self.options.is_auto_ack:
             limit = min(limit, self.prefetch)
-        room, wanted = limit - len(self._outstanding), self._receiver.room()
+        room, wanted = limit - len(self._ledger.outstanding), self._receiver.room()
         if wanted < room:  # This runs for each message, and min() takes longer.
             room = wanted
         return room if room > 0 else 0
@@ -203,7 +216,7 @@ class Subscription:
     def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None:
         tag = next(self._tags)
         if not self.options.is_auto_ack:
-            self._outstanding[tag] = delivered
+            self._ledger.outstanding[tag] = delivered
         if self._delivery is not None:
             self._delivery.set()
         self._receiver.deliver(message, tag, redeliveries)
@@ -214,7 +227,7 @@ class Subscription:
             self.fail(error_of(why))
 
     async def started(self) -> None:
-        if not self._is_started:
+        if self._phase is not _RUNNING:
             self._start = asyncio.Event()
             await self._start.wait()
 
@@ -224,13 +237,13 @@ class Subscription:
     def fail(self, error: DestinationError) -> None:
         """Stops deliveries. The earlier ones can still be settled."""
         if not self.is_stopped:
-            self._stop()
+            self._stop(_FAILED)
             self._receiver.ended(error)
 
     # --- internals -------------------------------------------------------------------------------
 
-    def _stop(self) -> None:
-        self.is_stopped = True
+    def _stop(self, phase: _SubscriptionPhase) -> None:
+        self._phase = phase
         feeds, self.feeds = self.feeds, {}
         for feed in feeds.values():
             feed.stop()
@@ -252,39 +265,7 @@ class Subscription:
                 return True
         return False
 
-    def _take(self, tag: int, cumulative: bool, first: int) -> Taken:
-        outstanding = self._outstanding
-        if tag not in outstanding:
-            return []
-        if not cumulative:
-            return [(tag, outstanding.pop(tag))]
-        tags = [one for one in takewhile(tag.__ge__, outstanding) if one >= first]
-        return [(one, outstanding.pop(one)) for one in tags]
-
-    def _dispose(
-        self,
-        tag: int,
-        cumulative: bool,
-        first: int,
-        transaction: Hashable | None,
-        disposition: Disposition,
-        cause: str,
-    ) -> int:
-        within = None if transaction is None else self._transactions.get(transaction)
-        if taken := self._take(tag, cumulative, first):
-            if within is None:
-                self._settle(taken, disposition, cause)
-            else:
-                within.settlements.append(HeldSettlement(taken, disposition, cause, self._restore))
-            self.resume()
-        return len(taken)
-
-    def _settle(self, taken: Taken, disposition: Disposition, cause: str = "") -> None:
-        self._settlements.settle(taken, disposition, cause)
-
-    def _restore(self, taken: Taken) -> None:
-        if self._is_closed:
-            self._settle(taken, Disposition.REQUEUE)
-        else:
-            merged = sorted([*self._outstanding.items(), *taken], key=lambda one: one[0])
-            self._outstanding = OrderedDict(merged)
+    def _restore(self, held: Held) -> None:
+        self._ledger.restore(held)
+        if self._phase is _CLOSED:
+            self._settlements.settle(self._ledger.take_all(), Disposition.REQUEUE)

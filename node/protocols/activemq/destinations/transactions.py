@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 from node.api.exchanges.publishing import RoutedMessage
-from node.api.queues.consuming import Disposition
+from node.api.queues.ledger import (
+    Settlement,
+)
 from node.api.transactions.buffer import (
     OVERHEAD_BYTES,
     BufferFull,
@@ -14,19 +15,13 @@ from node.api.transactions.buffer import (
     TransactionBuffer,
 )
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
-from node.protocols.activemq.destinations.feeds import Taken
+from node.protocols.activemq.destinations.feeds import Delivered
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 TRANSACTIONS_MAX = 1_000  # that one connection has open
 
 
-class HeldSettlement(NamedTuple):
-    """Holds deliveries until the commit. `restore` gives them back to their subscription."""
-
-    taken: Taken
-    disposition: Disposition
-    cause: str
-    restore: Callable[[Taken], None]
+Held = list[Settlement[Delivered]]
 
 
 class Transaction:
@@ -35,7 +30,8 @@ class Transaction:
     def __init__(self, budget: TransactionBudget) -> None:
         self.buffer = TransactionBuffer(budget)
         self.schedules: list[CreateScheduleRequest] = []
-        self.settlements: list[HeldSettlement] = []
+        # Each key gives the deliveries back to their subscription.
+        self.settlements: dict[Callable[[Held], None], Held] = {}
         self.failure: DestinationError | None = None
 
     def add(
@@ -50,11 +46,8 @@ class Transaction:
 
     def roll_back(self) -> None:
         self.buffer.clear()
-        by_subscription: dict[Callable[[Taken], None], Taken] = {}
-        for held in self.settlements:
-            by_subscription.setdefault(held.restore, []).extend(held.taken)
-        for restore, taken in by_subscription.items():
-            restore(taken)
+        for restore, held in self.settlements.items():
+            restore(held)
 
 
 class OpenTransactions:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.options import SubscribeOptions
@@ -152,7 +153,7 @@ class Consuming:
     def _settle_runs(self) -> None:
         while self._runs:
             consumer, last = self._runs.popitem()
-            consumer.subscription.acknowledge(last, cumulative=True)
+            consumer.subscription.settle(last, cumulative=True)
             self._with_more_room[consumer] = None
 
     def _apply(self, head: AckHead, frame: bytes, at: int, asked: Asked) -> None:
@@ -197,9 +198,9 @@ class Consuming:
     ) -> int:
         subscription, held, settled = consumer.subscription, consumer.held, 0
         self._with_more_room[consumer] = None
-        settle: Callable[..., int] = partial(subscription.acknowledge, transaction=transaction)
+        settle: Callable[..., int] = partial(subscription.settle, transaction=transaction)
         if ack_type == _POISON:
-            settle = partial(subscription.poison, transaction=transaction, cause=cause)
+            settle = partial(settle, disposition=Disposition.REJECT, cause=cause)
         elif ack_type == _EXPIRED and transaction is None:
             settle = subscription.expire
         for run in [tags] if tags and held.is_run(tags) else [[tag] for tag in tags]:

@@ -82,7 +82,7 @@ def _selector(text: str) -> str:
 
 
 class Consumer:
-    """Implements `Receiver`. It has no room until `start`, so that its receipt comes first."""
+    """Implements `Receiver`."""
 
     subscription: Subscription
 
@@ -102,20 +102,12 @@ class Consumer:
         self._connection = connection
         self._names = names
         self._has_ack_header = connection.version is Version.V1_2 and not options.is_auto_ack
-        self._is_started = self._is_closed = False
-
-    def start(self) -> None:
-        if not self._is_closed:
-            self._is_started = True
-            self.subscription.wake()
 
     def close(self, *, counts_deliveries: bool = True) -> None:
-        self._is_started, self._is_closed = False, True
         self.subscription.close(last_seen_tag=None if counts_deliveries else 0)
 
     def room(self) -> int:
-        is_open = self._is_started and self._connection.is_writable
-        return (self.options.prefetch or 1) if is_open else 0
+        return (self.options.prefetch or 1) if self._connection.is_writable else 0
 
     def deliver(self, message: Message, tag: int, redeliveries: int) -> None:
         headers = headers_of(message, self._names, redeliveries)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
+from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.destination import Kind
 from node.protocols.activemq.destinations.errors import DestinationError
@@ -118,9 +119,9 @@ class Session:
         consumer.subscription = await self.client.subscribe(options, consumer)
         self._consumers[consumer.number] = consumer
         if answer.receipt is None:
-            consumer.start()
-        else:
-            answer.then = consumer.start
+            consumer.subscription.wake()
+        else:  # The receipt precedes the first message.
+            answer.then = consumer.subscription.wake
         answer.finish()
 
     async def _unsubscribe(self, frame: Frame, answer: Answer) -> None:
@@ -157,7 +158,7 @@ class Session:
         transaction = self._transaction_of(frame)
         consumer, tag = self._delivery_of(frame)
         subscription, cumulative = consumer.subscription, consumer.is_cumulative
-        if not subscription.acknowledge(tag, cumulative=cumulative, transaction=transaction):
+        if not subscription.settle(tag, cumulative=cumulative, transaction=transaction):
             raise self._unexpected(frame)
         answer.finish()
 
@@ -170,9 +171,9 @@ class Session:
         if consumer.options.is_browser:
             raise StompError("a browser's message cannot be rejected with NACK")
         if not frame.flag("requeue"):
-            settled = consumer.subscription.poison(tag, transaction=transaction)
+            settled = consumer.subscription.settle(tag, Disposition.REJECT, transaction=transaction)
         elif transaction is None:
-            settled = consumer.subscription.release(tag)
+            settled = consumer.subscription.settle(tag, Disposition.REQUEUE)
         else:
             raise StompError("a NACK with requeue:true cannot be part of a transaction")
         if not settled:

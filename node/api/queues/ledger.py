@@ -1,0 +1,103 @@
+"""Tracks the deliveries that the client of a protocol adapter has not settled yet."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from itertools import takewhile
+from operator import itemgetter
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from node.delivery.push.source import Disposition, SettlingSource
+from quorumq.v1.messaging_pb2 import AckRequest
+
+SETTLED_PER_TURN = 5_000
+
+# A delivery is a tuple, because one is built for each message. It begins with the adapter's
+# consumer, which has a `source`, and that source's receipt. The adapter may add further fields.
+D = TypeVar("D", bound=tuple[Any, ...])
+Tagged = list[tuple[int, D]]
+receipt_of = itemgetter(1)
+
+
+class Settlement(NamedTuple, Generic[D]):
+    """Holds deliveries that have left their ledger but have not reached their source."""
+
+    taken: Tagged[D]
+    disposition: Disposition
+    reason: str = ""  # of a rejection
+
+
+class DeliveryLedger(Generic[D]):
+    """Maps delivery tags to deliveries. The adapter adds to `outstanding`, with increasing tags."""
+
+    def __init__(self) -> None:
+        self.outstanding: OrderedDict[int, D] = OrderedDict()
+
+    def take(self, tag: int, is_cumulative: bool, first: int = 0) -> Tagged[D]:
+        """Removes one delivery, or all from `first` up to it. An unknown tag removes nothing."""
+        outstanding = self.outstanding
+        if tag not in outstanding:
+            return []
+        if not is_cumulative:
+            return [(tag, outstanding.pop(tag))]
+        tags = list(takewhile(tag.__ge__, outstanding))
+        return [(one, outstanding.pop(one)) for one in tags if one >= first]
+
+    def take_all(self) -> Tagged[D]:
+        taken = list(self.outstanding.items())
+        self.outstanding.clear()
+        return taken
+
+    def restore(self, settlements: Iterable[Settlement[D]]) -> None:
+        """Makes deliveries outstanding again, because their transaction was rolled back."""
+        taken = (one for settlement in settlements for one in settlement.taken)
+        self.outstanding = OrderedDict(sorted([*self.outstanding.items(), *taken]))
+
+
+def by_consumer(taken: Tagged[D]) -> dict[Any, list[D]]:
+    groups: dict[Any, list[D]] = {}
+    for _, delivery in taken:
+        if (same := groups.get(delivery[0])) is None:
+            groups[delivery[0]] = [delivery]
+        else:
+            same.append(delivery)
+    return groups
+
+
+async def enlist(
+    settlements: Iterable[Settlement[D]],
+    stack: ExitStack,
+    source_rejects: Callable[[D], bool] = lambda _: True,
+) -> tuple[list[AckRequest], list[Settlement[D]]]:
+    """Lends deliveries to a committing transaction until `stack` exits. Raises RequestRefused.
+
+    Returns the requests to commit, and the settlements to pass to the sources after the commit.
+    A rejection is left to the adapter unless `source_rejects` it.
+    """
+    groups: dict[tuple[SettlingSource, Disposition, str, bool], Tagged[D]] = {}
+    for taken, disposition, reason in settlements:
+        # A lost lease has the effect of a requeue, which therefore cannot fail and is not enlisted.
+        is_ack = disposition is Disposition.ACKNOWLEDGE
+        for one in taken:
+            is_enlisted = is_ack or (disposition is Disposition.REJECT and source_rejects(one[1]))
+            groups.setdefault((one[1][0].source, disposition, reason, is_enlisted), []).append(one)
+    acks, afterwards = [], []
+    for (source, disposition, reason, is_enlisted), taken in groups.items():
+        for first in range(0, len(taken), SETTLED_PER_TURN):
+            if first:
+                await asyncio.sleep(0)
+            part, request = taken[first : first + SETTLED_PER_TURN], None
+            if is_enlisted:
+                receipts = [receipt_of(delivery) for _, delivery in part]
+                request = stack.enter_context(source.enlist(receipts, disposition))
+            if request is not None:
+                for added in request.settlements if reason else ():
+                    if added.HasField("dead_letter"):
+                        added.dead_letter.reason = reason
+                acks.append(request)
+            outcome = disposition if request is None else Disposition.COMMITTED
+            afterwards.append(Settlement(part, outcome, reason))
+    return acks, afterwards
