@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 
 import grpc
@@ -55,13 +56,15 @@ async def _produce(node: ProbedNode, topic: str, records: list[Record]) -> None:
         await MessagingServiceStub(channel).Produce(request)
 
 
-async def _fill(node: ProbedNode, key: str, count: int = _IDS, *, groups: int = 1) -> None:
+async def _fill(
+    node: ProbedNode, key: str, count: int = _IDS, *, groups: int = 1, consumer: str = "c"
+) -> None:
     """Adds the entries 1 to `count`, which are pending in the group `g0`."""
     await _send(
         node,
         *(_command("XGROUP", "CREATE", key, f"g{n}", 0, "MKSTREAM") for n in range(groups)),
         *(_command("XADD", key, n + 1, "f", "v") for n in range(count)),
-        _command("XREADGROUP", "GROUP", "g0", "c", "STREAMS", key, ">") * -(-count // 10_000),
+        _command("XREADGROUP", "GROUP", "g0", consumer, "STREAMS", key, ">") * -(-count // 10_000),
     )
 
 
@@ -191,13 +194,15 @@ async def many_ids(node: ProbedNode) -> str:
 
 
 async def long_listings(node: ProbedNode) -> str:
-    await _fill(node, "listed")
-    names = (b"%d" % number + b"c" * 990 for number in range(9_999))
+    await _fill(node, "listed", consumer="c" * 1_000)
+    names = (b"%d" % number + b"c" * 990 for number in range(10_500))  # The last replace others.
+    creations = [_command("XGROUP", "CREATECONSUMER", "listed", "g0", name) for name in names]
+    # One connection would need a Raft round for each.
+    await asyncio.gather(*(_send(node, *creations[at::50]) for at in range(50)))
+    await _send(node, _command("XPENDING", "listed", "g0", "-", "+", _IDS))
+    await _send(node, _command("XINFO", "CONSUMERS", "listed", "g0"))
     return await _send(
         node,
-        *(_command("XGROUP", "CREATECONSUMER", "listed", "g0", name) for name in names),
-        _command("XPENDING", "listed", "g0", "-", "+", _IDS),
-        _command("XINFO", "CONSUMERS", "listed", "g0"),
         _command("XINFO", "STREAM", "listed", "FULL", "COUNT", 0),
         _command("XGROUP", "SETID", "listed", "g0", 50_000),
         _command("XTRIM", "listed", "MAXLEN", 0, "DELREF"),

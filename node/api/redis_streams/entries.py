@@ -27,6 +27,9 @@ from node.log.redis_streams.batch import Added as Added
 from node.log.redis_streams.batch import EntryBatch, added_of, deleted_at_once
 from node.log.redis_streams.batch import NewEntry as NewEntry
 from node.log.redis_streams.batch import TrimRule as TrimRule
+from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX as UNRESERVED_BYTES_MAX
+from node.log.redis_streams.pages import UNRESERVED_PAGE_BYTES_MAX as UNRESERVED_PAGE_BYTES_MAX
+from node.log.redis_streams.pages import ReplyRoom as ReplyRoom
 from node.log.redis_streams.pages import page_ids as page_ids
 from node.log.redis_streams.service import EntryService, Reporter
 from node.log.redis_streams.service import Outcomes as Outcomes

@@ -19,11 +19,12 @@ from node.api.context import RequestContext
 from node.api.redis_streams.removal import authorize_removal, remove
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.redis_groups.blocked import Line
 from node.delivery.redis_groups.proposer import READ_ENTRIES_MAX
-from node.delivery.redis_groups.service import REPLY_BYTES_MAX, Group, GroupService, Outcome
+from node.delivery.redis_groups.service import REPLY_BYTES_MAX, Group, GroupService, Line, Outcome
+from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX, ReplyRoom
 from node.partition.redis_groups.group import PENDING_LEASE_ID
-from node.partition.redis_groups.ids import ID_MAX, id_message, id_of, ids_of
+from node.partition.redis_groups.ids import columns_of, id_message, id_of, ids_of
+from node.partition.redis_streams.ids import ID_MAX
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
@@ -35,6 +36,7 @@ __all__ = [
     "ID_MAX",
     "MISSING",
     "READ_ENTRIES_MAX",
+    "REPLY_BYTES_MAX",
     "GroupRef",
     "Outcome",
     "StreamGroupApi",
@@ -53,11 +55,7 @@ _Step = own.GroupStep
 _BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.001, 0.1
 _STREAMS_PER_TURN = 100
 _CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
-_OPERATIONS: dict[int, str] = {
-    _Step.KIND_ACK: "Ack",
-    _Step.KIND_ACK_DELETE: "Ack",
-    _Step.KIND_NACK: "Ack",
-}
+_SETTLING = (_Step.KIND_ACK, _Step.KIND_ACK_DELETE, _Step.KIND_NACK)
 
 
 class GroupRef(NamedTuple):
@@ -74,6 +72,7 @@ class StreamRead:
 
     ref: GroupRef
     step: own.GroupStep
+    room: ReplyRoom
     outcome: Outcome | None = None
     refused: RequestRefused | None = None
     group: Group | None = None
@@ -194,7 +193,13 @@ class StreamGroupApi:
 
     # --- entries ---------------------------------------------------------------------------------
 
-    async def step(self, ref: GroupRef, step: own.GroupStep, context: RequestContext) -> Outcome:
+    async def step(
+        self,
+        ref: GroupRef,
+        step: own.GroupStep,
+        context: RequestContext,
+        room: ReplyRoom | None = None,
+    ) -> Outcome:
         """Applies any step but a read, exactly once."""
 
         def run(group: Group) -> Awaitable[Outcome]:
@@ -203,11 +208,11 @@ class StreamGroupApi:
             is_confined = step.force and not context.has(
                 Permission(Action.CONSUME, context.qualify(ref.topic))
             )
-            return self._service.step(group, step, Deadline.of(context), is_confined=is_confined)
+            return self._service.step(group, step, room, is_confined=is_confined)
 
         if step.kind == _Step.KIND_SET_ID:
             return await self._seek(ref, context, run)
-        operation = _OPERATIONS.get(step.kind, "Pull")
+        operation = "Ack" if step.kind in _SETTLING else "Pull"
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
             await self._authorize(ticket, ref, Action.CONSUME)
             if step.kind == _Step.KIND_ACK_DELETE:
@@ -267,6 +272,8 @@ class StreamGroupApi:
                 if size >= REPLY_BYTES_MAX or not await self._read(one, context):
                     return
                 size += 0 if one.outcome is None else one.outcome.size
+                if size > UNRESERVED_BYTES_MAX:
+                    await one.room.await_room()
             if block_ms is not None and not any(one.has_reply for one in reads):
                 until = began + block_ms / 1000 if block_ms else None
                 with ExitStack() as waiting:
@@ -288,7 +295,7 @@ class StreamGroupApi:
         backoff_s = 0.0
         while True:
             lines = {_line(one): one for one in reversed(reads)}
-            wait = partial(self._service.blocked.wait, list(lines), since_ms, reads[0].step.count)
+            wait = partial(self._service.wait, list(lines), since_ms, reads[0].step.count)
             woken = None
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until):
@@ -309,8 +316,8 @@ class StreamGroupApi:
             one.group = group
             self._service.consumers.note(group, one.step.consumer, context.client)
             if one.step.kind == _Step.KIND_READ_HISTORY:
-                return self._service.step(group, one.step, Deadline(HOLD_S))
-            return self._service.read_new(group, one.step, Deadline(HOLD_S), is_woken=is_woken)
+                return self._service.step(group, one.step, one.room)
+            return self._service.read_new(group, one.step, one.room, is_woken=is_woken)
 
         try:
             one.outcome = await self._in_group(one.ref, context, run)
@@ -323,19 +330,19 @@ class StreamGroupApi:
     async def pending(
         self, ref: GroupRef, query: own.PendingQuery, context: RequestContext
     ) -> own.PendingPage:
-        ask = partial(self._service.query, query=query, deadline=Deadline.of(context))
+        ask = partial(self._service.query, query=query)
         with AS_REFUSALS, await self._admission.admit("ListLeases", context) as ticket:
             await self._authorize(ticket, ref, Action.DESCRIBE)
             return await self._in_group(ref, context, ask)
 
     async def prepare_ack(
-        self, ref: GroupRef, entries: own.EntryColumns, context: RequestContext
-    ) -> tuple[list[int], messaging.AckRequest | None]:
+        self, ref: GroupRef, ids: Sequence[int], context: RequestContext
+    ) -> tuple[list[int], messaging.AckRequest] | None:
         """Returns the ids that are pending, and the request that acknowledges them within a
         transaction. That is aborted if one of them is no longer pending."""
-        page = await self.pending(ref, own.PendingQuery(entries=entries), context)
+        page = await self.pending(ref, own.PendingQuery(entries=columns_of(ids)), context)
         if not page.entries.offsets:
-            return [], None
+            return None
         request = messaging.AckRequest(topic=ref.topic, subscription=ref.name)
         settlement = request.settlements.add(partition=ref.partition, lease_id=PENDING_LEASE_ID)
         settlement.ack.SetInParent()
@@ -348,15 +355,11 @@ class StreamGroupApi:
 
     # --- rights, quotas and names ----------------------------------------------------------------
 
-    async def _authorize(self, ticket: Ticket, ref: GroupRef, *actions: Action) -> None:
+    async def _authorize(self, ticket: Ticket, ref: GroupRef, action: Action) -> None:
         if ticket.context.authorizer is not None:
             topic, name = ticket.context.qualify(ref.topic), ref.name or None
-            needs = [
-                Permission(action, topic, name, not name and action is Action.DESCRIBE)
-                for action in actions
-            ]
-            for need in needs:
-                await self._admission.authorize(ticket, None, partial(_just, need))
+            need = Permission(action, topic, name, not name and action is Action.DESCRIBE)
+            await self._admission.authorize(ticket, None, lambda _request, _context: (need,))
 
     async def _await_quota(self, ticket: Ticket) -> None:
         if ticket.context.authorizer is not None:
@@ -394,10 +397,6 @@ class StreamGroupApi:
         return await run(current)
 
 
-def _just(need: Permission, _request: object, _context: RequestContext) -> tuple[Permission]:
-    return (need,)
-
-
 def _queue_id(row: Subscription) -> str:
     if row.kind is not SubscriptionKind.QUEUE:
         text = f"{row.name} is a subscription of kind STREAM, but a consumer group is a QUEUE"
@@ -408,4 +407,4 @@ def _queue_id(row: Subscription) -> str:
 def _line(read: StreamRead) -> Line:
     assert read.group is not None, "a read that was not tried"
     has_claim = read.step.HasField("min_idle_ms")
-    return Line(*read.group, read.step.min_idle_ms if has_claim else None)
+    return Line(read.group, read.step.min_idle_ms if has_claim else None)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Iterable, Iterator
-from typing import TypeVar
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TypeVar, cast
 
 T = TypeVar("T")
+R = TypeVar("R")
+S = TypeVar("S", bound=Sequence[object])
 
 # Yields the estimated microseconds of each step, after which it may be paused.
 Steps = Generator[int, None, T]
 
+STEP_US = 1_000
 STEP_BYTES = 64 << 10  # Any pass over this many bytes takes a few milliseconds at most.
 _BYTES_PER_US = 100
 
@@ -53,8 +57,32 @@ def pass_over(size: int) -> Steps[None]:
         yield size // _BYTES_PER_US
 
 
-def slices(text: str) -> Iterator[str]:
-    return (text[at : at + STEP_BYTES] for at in range(0, len(text), STEP_BYTES))
+def mapped(function: Callable[[T], R], items: Iterable[T], item_us: int) -> Steps[list[R]]:
+    """Returns the results of a function that takes about `item_us`. A short list takes no step."""
+    results, rest, count = list[R](), map(function, items), max(1, STEP_US // item_us)
+    while True:
+        before = len(results)
+        results += islice(rest, count)
+        if len(results) - before < count:
+            return results
+        yield count * item_us
+
+
+def weighed(
+    function: Callable[[T], R], items: Iterable[T], cost_us: Callable[[T], int]
+) -> Steps[list[R]]:
+    """Does the same for items whose cost differs."""
+    results, spent_us = [], 0
+    for item in items:
+        results.append(function(item))
+        if (spent_us := spent_us + cost_us(item)) >= STEP_US:
+            yield spent_us
+            spent_us = 0
+    return results
+
+
+def slices(items: S, size: int = STEP_BYTES) -> Iterator[S]:
+    return (cast("S", items[at : at + size]) for at in range(0, len(items), size))
 
 
 def append_parts(body: bytearray, parts: Iterable[bytes]) -> Steps[None]:

@@ -10,7 +10,7 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.delivery.queue.coverage import PacedFilter, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.log.redis_streams import index
-from node.partition.redis_groups.ids import SEQ_MASK, ids_of
+from node.partition.redis_groups.ids import columns_of, ids_of
 from node.store.metadata.topics.model import Subscription
 from node.v1 import pending_pb2 as pb
 
@@ -47,7 +47,4 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
         covered.add(entry_id)
         if not len(covered) % _IDS_PER_TURN:
             await asyncio.sleep(0)
-    kept = [entry_id for entry_id in asked if entry_id in covered]
-    request.step.entries.CopyFrom(
-        pb.EntryColumns(ms=[one >> 64 for one in kept], seq=[one & SEQ_MASK for one in kept])
-    )
+    request.step.entries.CopyFrom(columns_of([one for one in asked if one in covered]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from functools import partial
 from weakref import WeakKeyDictionary
 
 from google.protobuf.empty_pb2 import Empty
@@ -11,14 +11,19 @@ from google.protobuf.empty_pb2 import Empty
 from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import WorkPace
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups.forcing import drop_uncovered
 from node.delivery.redis_groups.proposer import StepProposer
 from node.delivery.redis_groups.reports import group_info, pending_page
-from node.delivery.redis_groups.wakeups import Wakeups, claimable_in_ms, ready_entries
-from node.delivery.redis_groups.window import WINDOW_BATCHES, needs_scheduler
+from node.delivery.redis_groups.window import (
+    WAIT_S,
+    WINDOW_BATCHES,
+    count_readable,
+    needs_scheduler,
+)
 from node.log.redis_streams import index
 from node.log.redis_streams.pages import page_at
 from node.partition.commands import QUEUE_ROWS_MAX, SESSIONS_MAX
@@ -33,6 +38,7 @@ _Step = pb.GroupStep
 _READS = (_Step.KIND_READ_NEW, _Step.KIND_READ_HISTORY, _Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
 _FORCING = (_Step.KIND_CLAIM, _Step.KIND_NACK)
 _PLANS_MAX = 8
+_GROUP_INFO_US = 300
 _SEEN_LOGGED_MS = 10_000  # A read that finds nothing is logged this often for each consumer.
 _LIMITS = {
     "consumers_per_group": (SESSIONS_MAX, "consumers, and each of them has pending entries"),
@@ -41,23 +47,15 @@ _LIMITS = {
 }
 
 
-@dataclass(slots=True)
-class _Memory:
-    """Holds what a queue's leader knows beyond the log."""
-
-    seen_at_ms: dict[bytes, int] = field(default_factory=dict)  # of empty reads, by consumer
-    # This exists only while it is in use, because it refers to the queue's leader.
-    wakeups: Wakeups | None = None
-
-
 class GroupOperations:
     """Offers operations that are safe to repeat. Their requests name a subscription by its id."""
 
     def __init__(self, router: PartitionRouter, find: FindQueue, tasks: TaskGroup) -> None:
         self._router = router
         self._find = find
-        self._proposer = StepProposer(router, tasks, self._delivered)
-        self._memories: WeakKeyDictionary[QueueLeader, _Memory] = WeakKeyDictionary()
+        self._proposer = StepProposer(router, tasks)
+        # The times of empty reads, by consumer, which the log does not have.
+        self._seen_at_ms: WeakKeyDictionary[QueueLeader, dict[bytes, int]] = WeakKeyDictionary()
         offer = router.offer
         self.step = offer("pending.step", pb.StepRequest, pb.StepResponse, self._step, changes=True)
         self.bodies = offer("pending.bodies", pb.EntryColumns, pb.EntryBodies, self._bodies)
@@ -80,11 +78,6 @@ class GroupOperations:
             if refused.reason != "NO_LEADER":
                 raise
             raise LeaderNotReady(refused.error.message) from refused
-
-    def _memory(self, leader: QueueLeader) -> _Memory:
-        if (memory := self._memories.get(leader)) is None:
-            memory = self._memories[leader] = _Memory()
-        return memory
 
     async def _step(self, local: LocalReplica, request: pb.StepRequest) -> pb.StepResponse:
         leader, step = await self._leader(local, request.subscription_id), request.step
@@ -112,14 +105,10 @@ class GroupOperations:
             is_cut = (
                 step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
             )
-            has_more = is_cut and ready_entries(leader) > 0
+            has_more = is_cut and count_readable(leader)[0] > 0
             bodies = _read(local.store, offsets)
             return pb.StepResponse(result=result, bodies=bodies, has_more=has_more)
         return pb.StepResponse(result=result)
-
-    def _delivered(self, leader: QueueLeader, count: int) -> None:
-        if (wakeups := self._memory(leader).wakeups) is not None:
-            wakeups.delivered(count)
 
     async def _bodies(self, local: LocalReplica, request: pb.EntryColumns) -> pb.EntryBodies:
         return _read(local.store, request.offsets)
@@ -129,18 +118,17 @@ class GroupOperations:
     ) -> pb.GroupWaitResponse:
         leader = await self._leader(local, request.subscription_id)
         await _admit_reader(local, leader)
-        memory = self._memory(leader)
         if request.HasField("consumer"):
             if not self._needs_step(leader, request):
                 await local.group.read_index()
             return pb.GroupWaitResponse(should_read=self._needs_step(leader, request))
-        if (wakeups := memory.wakeups) is None:
-            wakeups = memory.wakeups = Wakeups(leader)
-        try:
-            return pb.GroupWaitResponse(should_read=await wakeups.wait(request))
-        finally:
-            if not wakeups:
-                memory.wakeups = None
+        should_read = await leader.supply.wait_for_records(
+            WAIT_S,
+            partial(count_readable, leader, _min_idle_ms(request)),
+            since_ms=request.since_ms,
+            records=request.count,
+        )
+        return pb.GroupWaitResponse(should_read=should_read)
 
     def _needs_step(self, leader: QueueLeader, request: pb.GroupWaitRequest) -> bool:
         """Returns False if the read would find nothing, and notes its time instead of the log."""
@@ -148,11 +136,9 @@ class GroupOperations:
         consumer = None if group is None else group.consumers.get(request.consumer)
         if leader.has_ended or consumer is None or now_ms - consumer.seen_at_ms >= _SEEN_LOGGED_MS:
             return True
-        if ready_entries(leader) > 0 or needs_scheduler(leader):
+        if count_readable(leader, _min_idle_ms(request))[0] > 0 or needs_scheduler(leader):
             return True
-        if request.HasField("min_idle_ms") and not claimable_in_ms(leader, request.min_idle_ms):
-            return True
-        seen = self._memory(leader).seen_at_ms
+        seen = self._seen_at_ms.setdefault(leader, {})
         seen.pop(request.consumer, None)
         seen[request.consumer] = now_ms
         if len(seen) > SESSIONS_MAX:
@@ -173,13 +159,14 @@ class GroupOperations:
     ) -> pb.GroupInfoResponse:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
-        store = local.store
+        store, pace = local.store, WorkPace()
         response = pb.GroupInfoResponse(now_ms=store.stamp().wall_time_ms)
         for queue in filter(None, map(store.machine.queues.get, request.subscription_ids)):
             seen = None
             if request.with_consumers:
-                seen = self._memory(self._known_leader(local, queue.subscription_id)).seen_at_ms
+                seen = self._seen_at_ms.get(self._known_leader(local, queue.subscription_id), {})
             response.groups.append(group_info(store, queue, seen))
+            await pace.spend(_GROUP_INFO_US + 3 * len(response.groups[-1].consumers))
         return response
 
     async def _locate(self, local: LocalReplica, step: pb.GroupStep) -> pb.GroupStep:
@@ -208,6 +195,10 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
     leader.lifetime.pull_count += 1
     local.note_pull(leader.queue.subscription_id)
     await leader.idle_mark.record_use()
+
+
+def _min_idle_ms(request: pb.GroupWaitRequest) -> int | None:
+    return request.min_idle_ms if request.HasField("min_idle_ms") else None
 
 
 def _read(store: PartitionStore, offsets: Sequence[int]) -> pb.EntryBodies:

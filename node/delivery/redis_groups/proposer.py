@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 
@@ -22,7 +21,7 @@ from node.delivery.redis_groups.window import needs_scheduler, plan_window, stre
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
 from node.log.redis_streams.subscribers import add_needed_offset
-from node.partition.commands import ChangeGroup, GroupChanged
+from node.partition.commands import SESSIONS_MAX, ChangeGroup, GroupChanged
 from node.partition.redis_groups.ids import id_message, id_of, ids_of
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.replica.local import LocalReplica
@@ -37,23 +36,19 @@ _Step = pb.GroupStep
 _Queued = tuple[LocalReplica, pb.GroupStep, asyncio.Future[pb.StepResult]]
 _COMMAND_STEPS_MAX = 500
 _FEW_RUNS = 16
+# A scan visits each chunk of the pending list. Replacing a consumer visits all others.
+_SCANNED_ENTRIES_MAX, _REPLACED_CONSUMERS_MAX = 4_000_000, 5
+_SCANS = (_Step.KIND_READ_HISTORY, _Step.KIND_DELETE_CONSUMER, _Step.KIND_RELEASE)
 _REFRESH_S = 0.25
-_CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
+_REWRITES = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM, _Step.KIND_READ_HISTORY, _Step.KIND_NACK)
 _CURSOR_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
 
 
 class StepProposer:
-    """Serves all groups that this node leads. After each command, `on_delivered` receives the
-    number of entries that it has delivered for the first time."""
+    """Serves all groups that this node leads."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        tasks: TaskGroup,
-        on_delivered: Callable[[QueueLeader, int], None],
-    ) -> None:
+    def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
         self._router = router
-        self._on_delivered = on_delivered
         self._queued = Coalescer(tasks, "group steps", self._propose_next)
 
     def submit(
@@ -114,7 +109,7 @@ class StepProposer:
             add_needed_offset(self._router, local, change)
         if has_moved := steps[-1].kind in _CURSOR_MOVES:
             local.moves_back()
-        next_row_id, delivered = queue.next_id, queue.delivered_records
+        next_row_id = queue.next_id
         command = ChangeGroup(store.stamp(), change.SerializeToString())
         try:
             reply = await propose(local, command)
@@ -126,7 +121,6 @@ class StepProposer:
         elif not leader.is_idle or queue.next_id != next_row_id:
             leader.sync_from_state()
             leader.wake()
-        self._on_delivered(leader, queue.delivered_records - delivered)
         return tuple(one for one in reply.results if isinstance(one, pb.StepResult))
 
 
@@ -138,7 +132,16 @@ def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep)
         runs = islice(group.pending.runs(entries.ms, entries.seq), _FEW_RUNS)
         if len(list(runs)) < _FEW_RUNS:  # Each run is removed as one slice.
             return count / READ_ENTRIES_MAX
-    return count / entries_max(step, len(local.store.machine.queues))
+    work = count / entries_max(step, len(local.store.machine.queues))
+    if group is not None and step.kind != _Step.KIND_ACK:
+        if step.kind in _SCANS or (
+            step.kind == _Step.KIND_READ_NEW and step.HasField("min_idle_ms")
+        ):
+            work += group.pending.count / _SCANNED_ENTRIES_MAX
+        is_crowded = len(group.consumers) + _COMMAND_STEPS_MAX > SESSIONS_MAX
+        if is_crowded and group.consumers.get(step.consumer) is None:
+            work += 1 / _REPLACED_CONSUMERS_MAX
+    return work
 
 
 async def _offsets(local: LocalReplica, leader: QueueLeader, entries: pb.EntryColumns) -> list[int]:
@@ -168,7 +171,7 @@ def entries_max(step: pb.GroupStep, queues: int) -> int:
         return READ_ENTRIES_MAX
     if step.kind == _Step.KIND_ACK_DELETE:
         return deleted_at_once(queues)
-    return STEP_ENTRIES_MAX // 2 if step.kind in _CLAIMS else STEP_ENTRIES_MAX
+    return STEP_ENTRIES_MAX // 2 if step.kind in _REWRITES else STEP_ENTRIES_MAX
 
 
 def _sets_last_id(step: pb.GroupStep) -> bool:

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
-from node.delivery.redis_groups.window import stream_facts
 from node.log.redis_streams import index
 from node.partition.queues.queue import Queue
 from node.partition.redis_groups.chunk import NO_CONSUMER, Pending
-from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_groups.group import StreamGroup, idle_stamp_max
 from node.partition.redis_groups.ids import id_message, id_of, ids_of
 from node.partition.redis_groups.table import ANY_STAMP
@@ -34,10 +32,8 @@ def group_info(
         info.lag = queue.backlog_records(store.machine.stable_offset)
         if (offset := index.last_live_offset(store.machine, queue.cursor)) is not None:
             last_id = max(last_id, index.id_at(store, offset) or 0)
-    else:
-        lag = StreamCounts.of(stream_facts(store)).lag(group.entries_read, last_id)
-        if lag is not None:
-            info.lag = lag
+    elif (lag := index.facts(store).lag(group.entries_read, last_id)) is not None:
+        info.lag = lag
     info.last_id.CopyFrom(id_message(last_id))
     if pending.count:
         info.first_pending.CopyFrom(id_message(next(pending.scan()).id))

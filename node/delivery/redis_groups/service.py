@@ -3,26 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from bisect import insort
+from collections import deque
+from collections.abc import Awaitable, Sequence
+from copy import deepcopy
 from itertools import count
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+from google.protobuf.message import Message
 
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
+from node.base.background.timing import RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.delivery.redis_groups.blocked import BlockedReaders
 from node.delivery.redis_groups.operations import GroupOperations
 from node.delivery.redis_groups.presence import ConnectedConsumers
 from node.delivery.redis_groups.proposer import entries_max
 from node.delivery.redis_groups.window import READ_BYTES
-from node.partition.redis_groups.ids import ID_MAX, id_message
+from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX, UNRESERVED_PAGE_BYTES_MAX, ReplyRoom
+from node.partition.redis_groups.ids import id_message
+from node.partition.redis_streams.ids import ID_MAX
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.topics.model import SubscriptionKind
 from node.v1 import pending_pb2 as pb
 from node.v1.entries_pb2 import EntryPage
+
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
 
 REPLY_BYTES_MAX = 32 << 20
 
@@ -37,6 +48,19 @@ class Group(NamedTuple):
 
     group_id: int
     subscription_id: str
+
+
+class Line(NamedTuple):
+    """Identifies the blocked readers that wait for the same event."""
+
+    group: Group
+    min_idle_ms: int | None
+
+
+class _BlockedReader(NamedTuple):
+    since_ms: int
+    records: int
+    woken: asyncio.Future[Line]
 
 
 class Outcome(NamedTuple):
@@ -64,7 +88,7 @@ class GroupService:
         self.router = router
         self.access = access
         self._operations = GroupOperations(router, find, tasks)
-        self.blocked = BlockedReaders(self._ask_to_read, tasks)
+        self._blocked = Coalescer(tasks, "blocked readers", self._wait_at_leader)
         self.consumers = ConnectedConsumers(self._report_consumers, tasks)
         self._random = random
         self._caller = 0
@@ -73,29 +97,36 @@ class GroupService:
         self._drained: dict[Group, None] = {}  # groups whose last read took all that was there
 
     async def step(
-        self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_confined: bool = False
+        self,
+        group: Group,
+        step: pb.GroupStep,
+        room: ReplyRoom | None = None,
+        *,
+        is_confined: bool = False,
     ) -> Outcome:
         """Divides a step with many entries among several log entries, so that no replica stalls.
 
-        A caller that `is_confined` has no right on the topic beyond the subscription.
+        Each has its own deadline. A caller that `is_confined` has no right on the topic beyond the
+        subscription.
         """
         size = entries_max(step, self._queues_beside(group) if step.kind == _ACK_DELETE else 0)
         if step.kind in _SEARCHES:
-            return await self._search(group, step, size, deadline)
+            return await self._search(group, step, size, room)
         if len(step.entries.ms) <= size:
-            return await self._step(group, step, deadline, is_confined)
+            return await self._step(group, step, room, is_confined)
         whole, part = Outcome(pb.StepResult()), pb.GroupStep()
         part.CopyFrom(step)
         for first in range(0, len(step.entries.ms), size):
             ms, seq = (ids[first : first + size] for ids in (step.entries.ms, step.entries.seq))
             part.entries.CopyFrom(pb.EntryColumns(ms=ms, seq=seq))
             try:
-                whole = _joined(whole, await self._step(group, part, deadline, is_confined))
+                whole = _joined(whole, await self._step(group, part, room, is_confined))
             except RequestRefused as refused:
                 if not first:
                     raise
                 text = f"the command has taken effect for its first {first} ids: {refused}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
+            await _reserve(room, whole.size)
             if whole.size >= REPLY_BYTES_MAX:
                 break
         return whole
@@ -106,7 +137,7 @@ class GroupService:
         return 0 if row is None else catalog.count_subscriptions(SubscriptionKind.QUEUE, row.topic)
 
     async def _search(
-        self, group: Group, step: pb.GroupStep, size: int, deadline: Deadline
+        self, group: Group, step: pb.GroupStep, size: int, room: ReplyRoom | None
     ) -> Outcome:
         """Runs a step that finds up to `count` entries itself, at most `size` at a time."""
         part, left, whole = pb.GroupStep(), step.count, None
@@ -114,7 +145,7 @@ class GroupService:
         while True:
             part.count = min(left, size)
             try:
-                found = await self._step(group, part, deadline, False)
+                found = await self._step(group, part, room, False)
             except RequestRefused as refused:
                 if whole is None or not refused.error.outcome_known:
                     raise
@@ -125,9 +156,10 @@ class GroupService:
             bytes_max = READ_BYTES if step.kind == _READ_NEW else REPLY_BYTES_MAX
             if not left or whole.size >= bytes_max or not _continue_after(part, found):
                 return whole
+            await _reserve(room, whole.size)
 
     async def _step(
-        self, group: Group, step: pb.GroupStep, deadline: Deadline, is_confined: bool
+        self, group: Group, step: pb.GroupStep, room: ReplyRoom | None, is_confined: bool
     ) -> Outcome:
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
         awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
@@ -138,35 +170,35 @@ class GroupService:
         request.step.caller, request.step.sequence = self._caller, sequence
         request.step.floor = next(iter(awaited))
         try:
-            answer = await self.router.ask(group.group_id, self._operations.step, request, deadline)
+            answer = await self._ask(group, self._operations.step, request)
         finally:
             del awaited[sequence]
             if not awaited:
                 del self._awaited[group]
         if not answer.HasField("bodies"):
             return Outcome(answer.result)
-        offsets, pages, done = (
-            answer.result.entries.offsets,
-            [answer.bodies.page],
-            answer.bodies.done,
-        )
-        size = answer.bodies.page.ByteSize()
-        while done < len(offsets) and size < REPLY_BYTES_MAX:
+        result, has_more, pages = answer.result, answer.has_more, [answer.bodies.page]
+        done, size = answer.bodies.done, pages[0].ByteSize()
+        if room is not None and not room.has_room and size > UNRESERVED_PAGE_BYTES_MAX:
+            # Any number of commands may be waiting, and a part keeps its whole message in memory.
+            result, pages, done, size = deepcopy(result), [], 0, 0
+            del answer
+            await room.await_room()
+        while done < len(offsets := result.entries.offsets) and size < REPLY_BYTES_MAX:
+            await _reserve(room, size)
             await asyncio.sleep(0)  # A leader in this process answers without waiting.
             rest = pb.EntryColumns(offsets=offsets[done:])
             try:
-                more = await self.router.ask(
-                    group.group_id, self._operations.bodies, rest, deadline
-                )
+                more = await self._ask(group, self._operations.bodies, rest)
             except RequestRefused as refused:
                 text = f"the entries were delivered, but could not be read: {refused}"
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
             done, size = done + more.done, size + more.page.ByteSize()
-        return Outcome(answer.result, pages, done, size, answer.has_more)
+        return Outcome(result, pages, done, size, has_more)
 
     async def read_new(
-        self, group: Group, step: pb.GroupStep, deadline: Deadline, *, is_woken: bool = False
+        self, group: Group, step: pb.GroupStep, room: ReplyRoom | None, *, is_woken: bool = False
     ) -> Outcome:
         """Works like `step`, but first asks whether a drained group has anything, so that polling
         it writes no log entries."""
@@ -176,9 +208,9 @@ class GroupService:
                 consumer=step.consumer,
                 min_idle_ms=step.min_idle_ms if step.HasField("min_idle_ms") else None,
             )
-            if not await self._ask_to_read(group.group_id, request, deadline):
+            if not (await self._ask(group, self._operations.wait, request)).should_read:
                 return Outcome(pb.StepResult())
-        outcome = await self.step(group, step, deadline)
+        outcome = await self.step(group, step, room)
         self._drained.pop(group, None)
         if is_woken or len(outcome.result.entries.ms) < step.count:
             self._drained[group] = None
@@ -186,25 +218,48 @@ class GroupService:
                 del self._drained[next(iter(self._drained))]
         return outcome
 
-    async def _ask_to_read(
-        self, group_id: int, request: pb.GroupWaitRequest, deadline: Deadline | None = None
-    ) -> bool:
-        deadline = deadline or Deadline(HOLD_S)
-        return (
-            await self.router.ask(group_id, self._operations.wait, request, deadline)
-        ).should_read
+    async def wait(self, lines: Sequence[Line], since_ms: int, count: int) -> Line:
+        """Returns the line in which a read may now succeed, or will report an error."""
+        reader = _BlockedReader(since_ms, count, asyncio.get_running_loop().create_future())
+        joined = [self._blocked[line] for line in lines]
+        for readers in joined:
+            insort(readers, reader, key=lambda one: one.since_ms)
+        try:
+            return await reader.woken
+        finally:
+            for readers in joined:
+                readers.remove(reader)
+
+    async def _wait_at_leader(self, line: Line, readers: deque[_BlockedReader]) -> None:
+        """Makes one call for all readers of a line, and wakes the one that has waited longest."""
+        request = pb.GroupWaitRequest(
+            subscription_id=line.group.subscription_id,
+            since_ms=readers[0].since_ms,
+            count=readers[0].records,
+            min_idle_ms=line.min_idle_ms,
+        )
+        try:
+            should_read = (await self._ask(line.group, self._operations.wait, request)).should_read
+        except RequestRefused as refused:
+            if not (should_read := refused.reason != "NO_LEADER"):
+                await asyncio.sleep(RETRY_S)
+        first = next((one for one in readers if not one.woken.done()), None)
+        if should_read and first is not None:
+            first.woken.set_result(line)
+        await asyncio.sleep(0)  # This lets the reader leave its lines.
+
+    def _ask(self, group: Group, operation: PartitionOperation[Q, R], request: Q) -> Awaitable[R]:
+        return self.router.ask(group.group_id, operation, request, Deadline(HOLD_S))
 
     async def _report_consumers(self, group: Group, names: Sequence[bytes]) -> None:
         report = pb.ConnectedConsumers(
             subscription_id=group.subscription_id, node_id=self.router.node_id, names=names
         )
-        await self.router.ask(group.group_id, self._operations.connected, report, Deadline(HOLD_S))
+        await self._ask(group, self._operations.connected, report)
 
-    async def query(
-        self, group: Group, query: pb.PendingQuery, deadline: Deadline
-    ) -> pb.PendingPage:
+    async def query(self, group: Group, query: pb.PendingQuery) -> pb.PendingPage:
         query.subscription_id = group.subscription_id
-        return await self.router.ask(group.group_id, self._operations.query, query, deadline)
+        return await self._ask(group, self._operations.query, query)
 
     async def info(
         self, group_id: int, request: pb.GroupInfoRequest, deadline: Deadline
@@ -214,6 +269,11 @@ class GroupService:
     async def locate(self, group_id: int, step: pb.GroupStep, deadline: Deadline) -> pb.GroupStep:
         """Returns a step that creates a group, with the id and the position at which it begins."""
         return await self.router.ask(group_id, self._operations.locate, step, deadline)
+
+
+async def _reserve(room: ReplyRoom | None, size: int) -> None:
+    if room is not None and size > UNRESERVED_BYTES_MAX:
+        await room.await_room()
 
 
 def _continue_after(step: pb.GroupStep, found: Outcome) -> bool:

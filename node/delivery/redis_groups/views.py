@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import groupby
 
-from node.base.rpc.call import HOLD_S, Deadline
 from node.delivery.redis_groups.proposer import STEP_ENTRIES_MAX
 from node.delivery.redis_groups.service import Group, GroupService
 from node.partition.queues.queue import Queue
@@ -125,7 +124,7 @@ async def release(service: GroupService, group: Group, step: own.GroupStep) -> i
     """Returns a consumer's entries, or the listed ones, to the queue. Returns their number."""
     step.kind, step.count, released = own.GroupStep.KIND_RELEASE, STEP_ENTRIES_MAX, 0
     while True:
-        count = (await service.step(group, step, Deadline(HOLD_S))).result.count
+        count = (await service.step(group, step)).result.count
         released += count
         if count < step.count:
             return released

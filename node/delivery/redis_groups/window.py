@@ -6,19 +6,24 @@ The state machine knows offsets but not ids, and it does not judge filters or du
 from __future__ import annotations
 
 from heapq import nsmallest
+from math import inf
 
 from node.base.records.compression import COMPRESSED
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.classification import needs_classification
 from node.log.redis_streams import index
 from node.partition.offset_bits import first_bit, offsets_of
-from node.partition.redis_groups.ids import SEQ_MASK, add_entry, id_message
+from node.partition.redis_groups.context import StepContext
+from node.partition.redis_groups.ids import add_entry, columns_of, id_message
+from node.partition.redis_groups.reads import idle_entries
+from node.partition.redis_groups.table import ANY_STAMP
 from node.store.replica.store import PartitionStore, row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import pending_pb2 as pb
 
 READ_BYTES = 8 << 20
 WINDOW_BATCHES = 500
+WAIT_S = 2.5  # of one call for blocked readers; the router abandons an attempt after 3 s
 _WAITING_MAX = 1_000
 _COMPRESSION_RATIO = 8  # an estimate
 
@@ -47,6 +52,22 @@ def needs_scheduler(leader: QueueLeader) -> bool:
         return True
     row = next(leader.reader.scan(queue.cursor), None)
     return row is not None and needs_classification(row_features(row), leader.settings())
+
+
+def count_readable(leader: QueueLeader, min_idle_ms: int | None = None) -> tuple[int, float]:
+    """Returns how many entries a read may find, and the seconds until one has `min_idle_ms`.
+
+    The reported supply would not do, because it ends at the limit of leases and omits idle entries.
+    """
+    queue, store, backlog = leader.queue, leader.reader.store, leader.scheduler.backlog
+    count = queue.backlog_records(store.machine.stable_offset)
+    if queue.waiting:
+        count -= max(0, queue.waiting_records - backlog.ready.records - backlog.suspects.records)
+    if min_idle_ms is not None and queue.group is not None and count <= 0:
+        for oldest in idle_entries(StepContext(store.machine, queue, queue.group), ANY_STAMP, 1):
+            due_ms = oldest.delivered_at_ms + min_idle_ms - store.stamp().wall_time_ms
+            return (0, min(WAIT_S, due_ms / 1000)) if oldest.consumer and due_ms > 0 else (1, inf)
+    return count, inf
 
 
 def plan_window(leader: QueueLeader, count: int, window: pb.ReadWindow) -> None:
@@ -108,7 +129,6 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
         if len(taken) < len(live):
             is_complete = False
             break
+    window.fresh.CopyFrom(columns_of(ids))
     window.fresh.offsets.extend(offsets)
-    window.fresh.ms.extend([entry_id >> 64 for entry_id in ids])
-    window.fresh.seq.extend([entry_id & SEQ_MASK for entry_id in ids])
     return is_complete

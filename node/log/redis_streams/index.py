@@ -8,48 +8,28 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
 
 from cluster.interfaces import EngineReader
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_streams.aborts import entries_added
-from node.partition.redis_streams.ids import PackedRuns, id_text, unpack_runs
+from node.partition.redis_streams.ids import RUN_BYTES, PackedRuns, id_text, unpack_runs
 from node.store.replica.store import PartitionStore, row_columns
 from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
+
+RowIds = Sequence[int] | PackedRuns
 
 _SEARCHES_PER_TURN, _IDS_PER_TURN = 16, 1_000
 _GALLOP = 32  # Most searches are for recent entries, so they step back from the end by this factor.
 
 
-class StreamFacts(NamedTuple):
-    """Describes the visible entries. `first_id` is 0 if there are none."""
-
-    length: int
-    entries_added: int
-    first_id: int
-    last_id: int
-    max_deleted_id: int
-
-
-def row_ids(
-    store: PartitionStore, row: RecordRow, reader: EngineReader | None = None
-) -> Sequence[int]:
+def row_ids(store: PartitionStore, row: RecordRow, reader: EngineReader | None = None) -> RowIds:
     """Returns an id for each offset of the row, even if its record is removed."""
-    return unpack_runs(packed) if (packed := _runs(row)) else _implied_ids(store, row, reader)
-
-
-def _searched_ids(store: PartitionStore, row: RecordRow) -> PackedRuns | range:
-    return PackedRuns(packed) if (packed := _runs(row)) else _implied_ids(store, row, None)
-
-
-def _runs(row: RecordRow) -> bytes:
-    return Columns.FromString(columns).entry_ids if (columns := row_columns(row)) else b""
-
-
-def _implied_ids(store: PartitionStore, row: RecordRow, reader: EngineReader | None) -> range:
+    if (columns := row_columns(row)) and (packed := Columns.FromString(columns).entry_ids):
+        return unpack_runs(packed) if len(packed) == RUN_BYTES else PackedRuns(packed)
     time_ms = store.index.stored_time_ms(row, reader)
     first = store.machine.entries.implied_id(row.base_offset, time_ms)
     return range(first, first + row.record_count)
@@ -71,20 +51,9 @@ def live_offsets(machine: PartitionMachine, row: RecordRow, first: int, end: int
     return range(first, end) if bits == run_bits(0, end - first) else offsets_of(first, bits)
 
 
-def live_ids(store: PartitionStore, first: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yields the offset and the id of each record with first <= offset < end."""
-    first, end = store.machine.live_offset(first), min(end, store.machine.next_offset)
-    for row in store.live_rows(first) if first < end else ():
-        ids, base_offset = row_ids(store, row), row.base_offset
-        for offset in live_offsets(store.machine, row, first, end):
-            yield offset, ids[offset - base_offset]
-        if row.next_offset >= end:
-            return
-
-
 def id_at(store: PartitionStore, offset: int) -> int | None:
     row = store.find(offset)
-    return None if row is None else _searched_ids(store, row)[offset - row.base_offset]
+    return None if row is None else row_ids(store, row)[offset - row.base_offset]
 
 
 def last_live_offset(machine: PartitionMachine, end: int) -> int | None:
@@ -97,14 +66,15 @@ def last_live_offset(machine: PartitionMachine, end: int) -> int | None:
     return None
 
 
-def offset_after(store: PartitionStore, entry_id: int) -> int:
-    """Returns the offset of the first record with a higher id, or else the next offset."""
+def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
+    """Returns the offset of the first record with a higher id, or else the next offset. If that
+    is known not to lie below `near`, the search proceeds from there."""
     machine = store.machine
     found = high = machine.next_offset
     if entry_id >= machine.entries.last_id:
         return found
-    low, step = machine.live_offset(0), 1
-    middle = low if entry_id <= 0 else high - 1
+    low, step = machine.live_offset(near), 1
+    middle = low if near or entry_id <= 0 else high - 1
     # Records below `low` have no higher id, and `found` is the first record from `high` on.
     while low < high:
         live = machine.live_offset(middle)
@@ -112,7 +82,7 @@ def offset_after(store: PartitionStore, entry_id: int) -> int:
         if row is None or (first := machine.live_offset(max(low, row.base_offset))) >= high:
             high = middle
         else:  # Within a row, the ids of removed records rise too.
-            place = bisect_right(_searched_ids(store, row), entry_id)
+            place = bisect_right(row_ids(store, row), entry_id)
             higher = machine.live_offset(max(first, row.base_offset + place))
             if higher >= min(high, row.next_offset):
                 low = row.next_offset
@@ -120,16 +90,17 @@ def offset_after(store: PartitionStore, entry_id: int) -> int:
                 return higher
             else:
                 found, high = first, min(middle, first)
-            step *= _GALLOP
-        middle = max((low + high) // 2, high - step)
+            step *= 4 if near else _GALLOP
+        half = (low + high) // 2
+        middle = min(half, low + step // 4) if near else max(half, high - step)
     return found
 
 
 async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]:
-    """Returns the offset of each id, or -1. Ids in one batch or in adjacent ones share a search."""
+    """Returns the offset of each id, or -1. Each search continues from the one before."""
     found: dict[int, int] = {}
-    known: PackedRuns | range = range(0)
-    base_offset = last_id = searches = 0
+    known: RowIds = range(0)
+    base_offset = following = last_id = searches = 0
     for entry_id in sorted(set(ids)):
         if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
             await asyncio.sleep(0)
@@ -137,18 +108,17 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
         offset = _offset_in(store, known, base_offset, entry_id) if entry_id <= last_id else -1
         if offset < 0:
             searches += 1
-            following = base_offset + len(known)
-            if not known or id_at(store, following) != entry_id:
-                following = offset_after(store, entry_id - 1)
+            near = base_offset + len(known) if entry_id > last_id else following
+            following = offset_after(store, entry_id - 1, near)
             if (row := store.find(following)) is not None:
-                known, base_offset = _searched_ids(store, row), row.base_offset
+                known, base_offset = row_ids(store, row), row.base_offset
                 last_id = known[len(known) - 1]
                 offset = _offset_in(store, known, base_offset, entry_id)
         found[entry_id] = offset
     return [found[entry_id] for entry_id in ids]
 
 
-def _offset_in(store: PartitionStore, ids: PackedRuns | range, base: int, entry_id: int) -> int:
+def _offset_in(store: PartitionStore, ids: RowIds, base: int, entry_id: int) -> int:
     place = bisect_left(ids, entry_id)
     is_there = place < len(ids) and ids[place] == entry_id
     return (
@@ -164,10 +134,10 @@ def visible_last_id(store: PartitionStore) -> int:
     return machine.entries.last_id
 
 
-def facts(store: PartitionStore) -> StreamFacts:
+def facts(store: PartitionStore) -> StreamCounts:
     machine, table = store.machine, store.machine.entries
     length = machine.count_records()
-    return StreamFacts(
+    return StreamCounts(
         length,
         entries_added(machine),
         (id_at(store, machine.live_offset(0)) or 0) if length else 0,

@@ -3,13 +3,22 @@ the node of their client. Functions raise CorruptEntry and CorruptRow."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
+from operator import itemgetter
+from typing import Protocol
 
 from node.base.records.batches import records_of
 from node.base.records.compression import COMPRESSED
 from node.base.records.ingest import BYTES_LIMIT
-from node.log.redis_streams.index import last_live_offset, live_offsets, offset_after, row_ids
+from node.log.redis_streams.index import (
+    RowIds,
+    last_live_offset,
+    live_offsets,
+    offset_after,
+    row_ids,
+)
 from node.partition.commands import ADDRESSED
 from node.partition.machine import PartitionMachine
 from node.partition.redis_streams.ids import ID_MAX, pack_runs, unpack_runs
@@ -21,6 +30,16 @@ from node.v1.wire_pb2 import OpaqueRecordBatch
 # These bound the time for which one page occupies the event loop.
 _PAGE_BYTES, _PAGE_ENTRIES, _PAGE_ROWS, _OPENED_BYTES = 1 << 20, 2_000, 250, 8 << 20
 _RECORD_COST_BYTES = 30  # Parsing a record costs as much as reading this many bytes.
+# A command may expand so much without a reservation, and keep such a page while it waits for one.
+UNRESERVED_BYTES_MAX, UNRESERVED_PAGE_BYTES_MAX = 256 << 10, 2 << 20
+
+
+class ReplyRoom(Protocol):
+    """Reserves the memory for a large reply, until its command ends."""
+
+    has_room: bool
+
+    async def await_room(self) -> None: ...
 
 
 def page_ids(page: EntryPage) -> Sequence[int]:
@@ -31,28 +50,28 @@ def page_at(store: PartitionStore, offsets: Iterable[int]) -> tuple[EntryPage, i
     """Returns the entries at the first of these offsets, in this order and without the removed
     ones, and the number of offsets that the page covers."""
     machine, ids, records = store.machine, list[int](), list[bytes]()
-    base_offset = next_offset = removed = done = finds = opened_bytes = size = 0
+    base_offset = next_offset = removed = done = opened_bytes = size = 0
     stored: Sequence[bytes] = ()
-    stored_ids: Sequence[int] = ()
-    opened: dict[int, tuple[Sequence[bytes], Sequence[int], int]] = {}  # by base offset
+    stored_ids: RowIds = ()
+    opened: list[tuple[int, int, Sequence[bytes], RowIds, int]] = []  # sorted by base offset
     for offset in offsets:
         is_open = base_offset <= offset < next_offset
-        is_spent = finds >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
+        is_spent = len(opened) >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
         if size >= _PAGE_BYTES or (is_spent and not is_open):
             break
         done += 1
         if offset < machine.first_offset:
             continue
         if not is_open:
-            if (row := store.find(offset)) is None:
-                continue
-            base_offset, next_offset, finds = row.base_offset, row.next_offset, finds + 1
-            if base_offset not in opened:
-                stored, cost = _open(store, row)
-                removed = machine.compacted.bits(base_offset, row.record_count)
-                opened[base_offset] = stored, row_ids(store, row), removed
+            at = bisect_right(opened, offset, key=itemgetter(1))
+            if at == len(opened) or offset < opened[at][0]:
+                if (row := store.find(offset)) is None:
+                    continue
+                (batch, cost), first = _open(store, row), row.base_offset
+                gone = machine.compacted.bits(first, row.record_count)
+                opened.insert(at, (first, row.next_offset, batch, row_ids(store, row), gone))
                 opened_bytes += cost
-            stored, stored_ids, removed = opened[base_offset]
+            base_offset, next_offset, stored, stored_ids, removed = opened[at]
         if not (removed and removed >> offset - base_offset & 1):
             ids.append(stored_ids[offset - base_offset])
             records.append(record := stored[offset - base_offset])
@@ -121,7 +140,7 @@ def _rows_backwards(store: PartitionStore, first: int, end: int) -> Iterator[Rec
 def _open(store: PartitionStore, row: RecordRow) -> tuple[Sequence[bytes], int]:
     """Returns a row's records, and the cost of opening it as a number of bytes."""
     batch = store.batch(row)
-    cost = len(batch) + _RECORD_COST_BYTES * row.record_count
+    cost = len(batch) + len(row.columns) + _RECORD_COST_BYTES * row.record_count
     if row_features(row) & COMPRESSED:
         cost += OpaqueRecordBatch.FromString(batch).uncompressed_bytes
     return records_of(batch, uncompressed_bytes_max=BYTES_LIMIT), cost

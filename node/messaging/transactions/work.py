@@ -16,6 +16,8 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 
 _RUNS_PER_COMMAND = 20_000
+# These express the cost of records, and of a further request, as that of runs.
+_RECORDS_PER_RUN, _RUNS_PER_REQUEST = 4, 10
 
 
 class PlannedBatch(NamedTuple):
@@ -44,7 +46,8 @@ class PartitionWork:
         parts: list[tuple[list[QueueAcks], list[PositionCommit]]] = []
         runs = 0
         for acks in self.acks:
-            count = len(acks.acknowledged) // 3 + len(acks.given_up)
+            count = len(acks.acknowledged) // 3 + len(acks.given_up) + _RUNS_PER_REQUEST
+            count += sum(acks.acknowledged[2::3]) // _RECORDS_PER_RUN
             if (runs := runs + count) > _RUNS_PER_COMMAND or not parts:
                 parts.append(([], []))
                 runs = count

@@ -17,7 +17,7 @@ from operator import lt
 from typing import NamedTuple
 
 from node.partition.offset_bits import bits_at, offsets_of, run_bits
-from node.partition.redis_groups.ids import SEQ_MASK
+from node.partition.redis_streams.ids import SEQUENCE_MAX
 from node.partition.state import VERSION_BYTE, SegmentReader
 
 CHUNK_OFFSETS = 1_024
@@ -93,7 +93,9 @@ class Chunk:
         """Returns the first row whose id is not lower."""
         ms = entry_id >> 64
         first = bisect_left(self.ms, ms)
-        return bisect_left(self.seq, entry_id & SEQ_MASK, first, bisect_right(self.ms, ms, first))
+        return bisect_left(
+            self.seq, entry_id & SEQUENCE_MAX, first, bisect_right(self.ms, ms, first)
+        )
 
     def between(self, first: int, end: int) -> int:
         """Returns the entries with first <= offset < end."""

@@ -12,10 +12,10 @@ from node.v1 import pending_pb2 as pb
 
 
 class StreamCounts(NamedTuple):
-    """Holds the fields of StreamFacts, with ids as integers."""
+    """Describes the visible entries of a stream. `first_id` is 0 if there are none."""
 
     length: int
-    added: int
+    entries_added: int
     first_id: int
     last_id: int
     max_deleted_id: int
@@ -34,24 +34,24 @@ class StreamCounts(NamedTuple):
         return read
 
     def lag(self, read: int | None, last_id: int) -> int | None:
-        if not self.added or not self.length:
+        if not self.entries_added or not self.length:
             return 0
         if max(last_id, self.max_deleted_id) < self.first_id:
             return self.length
         if read is None or self._has_gaps_from(last_id):
             read = self._entries_up_to(last_id)
-        return None if read is None else self.added - read
+        return None if read is None else self.entries_added - read
 
     def _has_gaps_from(self, entry_id: int) -> bool:
         return bool(self.length and self.max_deleted_id) and entry_id <= self.max_deleted_id
 
     def _entries_up_to(self, entry_id: int) -> int | None:
-        if not self.added or (not self.length and entry_id <= self.last_id):
-            return self.added
+        if not self.entries_added or (not self.length and entry_id <= self.last_id):
+            return self.entries_added
         if 0 < entry_id < self.max_deleted_id:
             return None
         if entry_id == self.last_id:
-            return self.added
+            return self.entries_added
         if entry_id > min(self.first_id, self.last_id) or self.max_deleted_id >= self.first_id:
             return None
-        return self.added - self.length + (entry_id == self.first_id)
+        return self.entries_added - self.length + (entry_id == self.first_id)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from node.partition.redis_streams.ids import SEQUENCE_MAX
 from node.v1 import pending_pb2 as pb
-
-SEQ_MASK = (1 << 64) - 1
-ID_MAX = (1 << 128) - 1
 
 
 def id_of(message: pb.PendingId) -> int:
@@ -15,14 +13,18 @@ def id_of(message: pb.PendingId) -> int:
 
 
 def id_message(entry_id: int) -> pb.PendingId:
-    return pb.PendingId(ms=entry_id >> 64, seq=entry_id & SEQ_MASK)
+    return pb.PendingId(ms=entry_id >> 64, seq=entry_id & SEQUENCE_MAX)
 
 
 def ids_of(entries: pb.EntryColumns) -> Iterator[int]:
     return (ms << 64 | seq for ms, seq in zip(entries.ms, entries.seq, strict=True))
 
 
+def columns_of(ids: Sequence[int]) -> pb.EntryColumns:
+    return pb.EntryColumns(ms=[n >> 64 for n in ids], seq=[n & SEQUENCE_MAX for n in ids])
+
+
 def add_entry(entries: pb.EntryColumns, entry_id: int, offset: int) -> None:
     entries.ms.append(entry_id >> 64)
-    entries.seq.append(entry_id & SEQ_MASK)
+    entries.seq.append(entry_id & SEQUENCE_MAX)
     entries.offsets.append(offset)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from node.partition.offset_bits import run_bits
 from node.partition.queues.queue import Queue
-from node.partition.redis_groups.ids import SEQ_MASK
+from node.partition.redis_streams.ids import SEQUENCE_MAX
 from node.v1.entries_pb2 import EntryChange
 from node.v1.pending_pb2 import GroupChange
 
@@ -58,7 +58,7 @@ def drop_references(queues: Iterable[Queue], ranges: Sequence[tuple[int, int]]) 
 
 def drop_id(queues: Iterable[Queue], entry_id: int) -> None:
     """Removes an entry from all pending lists, even if it no longer exists."""
-    ms, seq = [entry_id >> 64], [entry_id & SEQ_MASK]
+    ms, seq = [entry_id >> 64], [entry_id & SEQUENCE_MAX]
     for queue in queues:
         if queue.group is not None and queue.group.pending.remove_ids(ms, seq):
             queue.has_changed = True

@@ -17,7 +17,7 @@ from operator import itemgetter
 
 from node.partition.offset_bits import SettledOffsets, offsets_of, run_bits
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending, bitmap
-from node.partition.redis_groups.ids import ID_MAX
+from node.partition.redis_streams.ids import ID_MAX
 from node.partition.state import FrozenSegment
 from node.v1.pending_pb2 import GroupCheckpoint
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from itertools import accumulate
 
@@ -18,6 +18,7 @@ ID_BYTES = 16
 BLOCK_OFFSETS = 100  # An approximate trim removes whole blocks, as Redis removes whole nodes.
 
 _RUN = struct.Struct(">QQI")
+RUN_BYTES = _RUN.size
 
 
 class IdMode(IntEnum):
@@ -90,7 +91,7 @@ def unpack_runs(data: bytes) -> Sequence[int]:
 
 
 class PackedRuns:
-    """Gives a search the ids of runs by their places, without unpacking them all."""
+    """Returns the ids of runs by their places, without unpacking them all."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -101,10 +102,13 @@ class PackedRuns:
     def __len__(self) -> int:
         return self._starts[-1]
 
+    def __iter__(self) -> Iterator[int]:
+        return iter(unpack_runs(self._data))
+
     def __getitem__(self, place: int) -> int:
         run = bisect_right(self._starts, place) - 1
-        first = unpack_id(self._data[run * _RUN.size : run * _RUN.size + ID_BYTES])
-        return first + place - self._starts[run]
+        ms, sequence, _ = _RUN.unpack_from(self._data, run * RUN_BYTES)
+        return int(ms << 64 | sequence) + place - self._starts[run]
 
 
 def automatic_id(last_id: int, now_ms: int) -> int:

@@ -26,7 +26,12 @@ from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Reply
 from node.protocols.redis.parser import CommandParser, ProtocolError, size_of
 from node.protocols.redis.replies import encode, error_text
-from node.protocols.redis.session import ClientSession, SharedBySessions, as_reply
+from node.protocols.redis.session import (
+    LARGE_INPUT_BYTES,
+    ClientSession,
+    SharedBySessions,
+    as_reply,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +43,7 @@ _OTHERS_IN_FLIGHT_MAX = 256
 _OVERLAPPING_IDS_MAX = 4_096
 _COMMANDS_PER_TURN = 1_024
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
+_JOINED_BYTES_MAX = 4 << 20
 _FIRST_ID_AT = {"xack": 3, "xdel": 2}
 _XADD_NAMES = (b"XADD", b"xadd")
 _HTTP_WORDS = (b"post", b"host:")
@@ -264,10 +270,14 @@ class RedisConnection(ClientConnection):
     async def _queue_xadd(self, request: list[bytes]) -> Reply:
         try:
             await self.session.prepare(request[1:2])
+            if size_of(request) > LARGE_INPUT_BYTES:
+                await self.session.await_room()
             future = await queue_xadd(self.session, request[1:])
         except Exception as failure:
             return as_reply(failure)
         finally:
+            if self.session.has_room:
+                await self.session.release_room()
             self._is_exclusive = False
             self._commands.held_bytes = 0
             asyncio.get_running_loop().call_soon(self.advance)
@@ -393,7 +403,10 @@ class RedisConnection(ClientConnection):
             errors[code] = errors.get(code, 0) + 1
 
     def _write(self, parts: Sequence[bytes]) -> None:
-        self.output.send(b"".join(parts))
+        if self._running is not self._xadd and sum(map(len, parts)) > _JOINED_BYTES_MAX:
+            self.output.write(list(parts))
+        else:
+            self.output.send(b"".join(parts))
         if self.output.is_paused:  # The transport's buffer must show the whole backlog.
             self.output.flush()
 

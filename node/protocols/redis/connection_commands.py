@@ -9,10 +9,10 @@ from node.api.admin.connections.calls import client_text
 from node.api.auth.credentials import BearerToken, Credentials, Password
 from node.api.auth.options import AuthMode
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import mapped
 from node.protocols.connection.login import credentials_of
 from node.protocols.redis.command import Command, wrong_arity
 from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
-from node.protocols.redis.pacing import mapped
 from node.protocols.redis.parser import LINE_BYTES_MAX
 from node.protocols.redis.replies import Text, quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession

@@ -15,12 +15,17 @@ from node.api.redis_streams.entries import (
     Outcomes,
 )
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps, completed
+from node.base.work.steps import Steps, completed, mapped, weighed
 from node.protocols.redis.entry_fields import record_of, records_of
 from node.protocols.redis.entry_ids import ID_US, format_ids
 from node.protocols.redis.entry_options import Xadd, is_plain, is_small, parse_xadd
-from node.protocols.redis.handlers import OPTIONS_MAX, CommandError, Reply, Session, is_missing
-from node.protocols.redis.pacing import mapped, weighed
+from node.protocols.redis.handlers import (
+    OPTIONS_MAX,
+    CommandError,
+    Reply,
+    Session,
+    unless_missing,
+)
 from quorumq.v1.messaging_pb2 import AckRequest
 
 _WRITERS_MAX = 256
@@ -139,16 +144,14 @@ async def _open(
     def complete(bytes_max: int) -> Awaitable[list[NewEntry]]:
         return session.api.work.run(_completed(wanted, bytes_max))
 
+    def open_writer() -> Awaitable[AdmittedEntries]:
+        return api.open_writer(*session.stream(key), drafts, complete, session.new_context())
+
     api, drafts = session.api.stream_entries, [one.entry for one in wanted]
-    try:
-        return await api.open_writer(*session.stream(key), drafts, complete, session.new_context())
-    except RequestRefused as refused:
-        if not is_missing(refused):
-            raise
-    if not creates:
-        return None
+    if (opened := await unless_missing(open_writer())) is not None or not creates:
+        return opened
     await session.create_stream(key)
-    return await api.open_writer(*session.stream(key), drafts, complete, session.new_context())
+    return await open_writer()
 
 
 def _completed(wanted: Sequence[Xadd], bytes_max: int) -> Steps[list[NewEntry]]:

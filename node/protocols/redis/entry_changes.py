@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.api.redis_streams.entries import Deletion, RefPolicy, pack_id
-from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps
+from node.base.work.steps import mapped, slices, weighed
 from node.protocols.redis.entry_ids import ID_US, parse_id
 from node.protocols.redis.entry_options import POLICIES, digests, parse_xtrim
-from node.protocols.redis.entry_reading import describe
+from node.protocols.redis.entry_reading import describe, key_checked_first
 from node.protocols.redis.handlers import (
     NO_SUCH_KEY,
     OK,
@@ -18,10 +17,9 @@ from node.protocols.redis.handlers import (
     Reply,
     Session,
     check_options,
-    is_missing,
     parse_integer,
+    unless_missing,
 )
-from node.protocols.redis.pacing import mapped, slices
 from node.v1 import entries_pb2 as pb
 
 _DELETION_CODES: dict[int, int] = {
@@ -105,12 +103,8 @@ async def xsetid(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 async def xcfgset(session: Session, args: Sequence[bytes]) -> Reply:
-    try:
+    async with key_checked_first(session, args[0]):
         settings = _parse_settings(args)
-    except CommandError:
-        if await describe(session, args[0]) is None:  # Redis looks for the key first.
-            raise CommandError(NO_SUCH_KEY) from None
-        raise
     return await _confirm(session, args[0], pb.EntryChange(configure=settings))
 
 
@@ -118,9 +112,9 @@ async def xidmprecord(session: Session, args: Sequence[bytes]) -> Reply:
     key, producer, message, text = args
     entry_id = parse_id(text)
     if not (producer and message):
-        if await describe(session, key) is None:
-            raise CommandError(NO_SUCH_KEY)
-        raise CommandError(f"ERR {'idempotent' if producer else 'producer'} ID must be non-empty")
+        async with key_checked_first(session, key):
+            kind = "idempotent" if producer else "producer"
+            raise CommandError(f"ERR {kind} ID must be non-empty")
     names = await session.api.work.run(digests(producer, message))
     entry = pb.IdempotentEntry(digests=names, id=pack_id(entry_id))
     return await _confirm(session, key, pb.EntryChange(remember=entry))
@@ -149,7 +143,9 @@ async def _delete(
     """Returns a Deletion for each id."""
     size = session.api.stream_entries.deleted_at_once(session.stream(key)[0])
     try:
-        packed = await session.api.work.run(_packed_ids(texts, size))
+        packed = await session.api.work.run(
+            weighed(_packed_ids, slices(texts, size), lambda some: len(some) * ID_US)
+        )
     except CommandError:
         if await describe(session, key) is not None:  # Redis looks for the key first.
             raise
@@ -163,14 +159,8 @@ async def _delete(
     return outcomes.ljust(len(texts), bytes([Deletion.NOT_FOUND]))
 
 
-def _packed_ids(texts: Sequence[bytes], size: int) -> Steps[list[bytes]]:
-    """Returns the ids of each log entry."""
-    packed: list[bytes] = []
-    for some in slices(texts, size):
-        if packed:
-            yield size * ID_US
-        packed.append(b"".join([pack_id(parse_id(text)) for text in some]))
-    return packed
+def _packed_ids(texts: Sequence[bytes]) -> bytes:
+    return b"".join([pack_id(parse_id(text)) for text in texts])
 
 
 async def _confirm(session: Session, key: bytes, change: pb.EntryChange) -> Reply:
@@ -184,9 +174,4 @@ async def _confirm(session: Session, key: bytes, change: pb.EntryChange) -> Repl
 async def _change(session: Session, key: bytes, change: pb.EntryChange) -> pb.EntryResult | None:
     """Returns None if the key does not exist."""
     api = session.api.stream_entries
-    try:
-        return await api.change(*session.stream(key), change, session.new_context())
-    except RequestRefused as refused:
-        if is_missing(refused):
-            return None
-        raise
+    return await unless_missing(api.change(*session.stream(key), change, session.new_context()))

@@ -23,8 +23,7 @@ from itertools import chain
 from typing import TypeVar
 
 from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
-from node.base.work.steps import Steps, completed
-from node.protocols.redis.pacing import STEP_US
+from node.base.work.steps import STEP_US, Steps, completed
 from quorumq.v1 import records_pb2 as pb
 
 T = TypeVar("T")

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from cluster.tasks import TaskGroup
 from node.api.redis_streams.entries import ID_MAX, unpack_id
+from node.api.redis_streams.groups import REPLY_BYTES_MAX
+from node.base.background.timing import RETRY_S
 from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_ids import parse_id
-from node.protocols.redis.entry_reading import (
-    REPLY_BYTES_MAX,
-    EntryList,
-    between,
-    describe,
-    read_page,
-)
+from node.protocols.redis.entry_reading import EntryList, between, describe, read_page
 from node.protocols.redis.handlers import (
     INTEGER_MAX,
     NULL_ARRAY,
@@ -32,7 +27,6 @@ from node.v1 import entries_pb2 as pb
 
 STREAMS_MAX = 1_000
 _WAIT_MS = 1_500  # One request to a leader waits this long, well within the time of an attempt.
-_RETRY_S = 0.1
 _PARALLEL_READS = 8
 _GROUP_OPTIONS = {b"group": 2, b"noack": 0, b"claim": 1}  # with the number of their values
 _TIMEOUT_MS_MAX = INTEGER_MAX - (1 << 41)  # Redis adds the present time.
@@ -47,7 +41,13 @@ class _Followed:
     after: int = 0
     page: pb.EntryPage | None = None
 
+    @property
+    def has_entries(self) -> bool:
+        return self.page is not None and bool(self.page.records or self.page.is_full)
+
     def request(self, count: int) -> pb.ReadEntriesRequest:
+        if self.position == b"+":
+            return between(0, ID_MAX, 1, is_reverse=True)
         if self.after == ID_MAX:
             return between(1, 0, count)
         return between(self.after + 1, ID_MAX, count)
@@ -62,13 +62,20 @@ async def xread(session: Session, args: Sequence[bytes]) -> Reply:
         if len(some) == 1:
             await _begin(session, some[0], count)
         else:
-            await _begin_all(session, some, count)
+            async with TaskGroup("xread") as tasks:
+                for stream in some:
+                    tasks.start(_begin(session, stream, count), name="stream")
         if (room := await _collect(session, some, count, room, pairs)) <= 0:
             break
-    if not pairs and block_ms is not None and session.may_block:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(block_ms / 1000 if block_ms else None):
+    until = asyncio.get_running_loop().time() + block_ms / 1000 if block_ms else None
+    while not pairs and block_ms is not None and session.may_block:
+        if session.has_room:  # The entries were deleted while this waited for the reservation.
+            await session.release_room()
+        try:
+            async with asyncio.timeout_at(until):
                 await _await_any(session, streams, count)
+        except TimeoutError:
+            block_ms = None
         await _collect(session, streams, count, room, pairs)
     return Pairs(pairs) if pairs else NULL_ARRAY
 
@@ -128,28 +135,8 @@ async def _begin(session: Session, stream: _Followed, count: int) -> None:
     if stream.position == b"$":
         described = await describe(session, stream.key)
         stream.after = 0 if described is None else unpack_id(described.last_id)
-    elif stream.position == b"+":
-        stream.page = await read_page(session, stream.key, between(0, ID_MAX, 1, is_reverse=True))
-        if stream.page is not None:
-            stream.page.is_full = False
     else:
         stream.page = await read_page(session, stream.key, stream.request(count))
-
-
-async def _begin_all(session: Session, streams: Sequence[_Followed], count: int) -> None:
-    errors: list[Exception] = []
-
-    async def begin(stream: _Followed) -> None:
-        try:
-            await _begin(session, stream, count)
-        except (CommandError, RequestRefused) as error:
-            errors.append(error)
-
-    async with TaskGroup("xread") as tasks:
-        for stream in streams:
-            tasks.start(begin(stream), name="stream")
-    if errors:
-        raise errors[0]
 
 
 async def _collect(
@@ -161,11 +148,12 @@ async def _collect(
 ) -> int:
     """Adds the streams that have a page to `pairs`, and returns the bytes that are left."""
     for stream in streams:
-        page, stream.page = stream.page, None
-        if page is not None and page.records and room > 0:
-            entries = await EntryList(room).read(session, stream.key, stream.request(count), page)
-            pairs.append((stream.key, entries.reply()))
+        if stream.has_entries and room > 0:
+            request = stream.request(count)
+            entries = await EntryList(room).read(session, stream.key, request, stream.page)
+            pairs += [(stream.key, entries.reply())] if entries.count else []
             room -= entries.size
+        stream.page, stream.position = None, b""
     return room
 
 
@@ -174,38 +162,28 @@ async def _await_any(session: Session, streams: Sequence[_Followed], count: int)
     if len(streams) == 1:
         await _await_page(session, streams[0], count)
         return
-    ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
 
     async def follow(stream: _Followed) -> None:
-        failure = None
-        try:
-            await _await_page(session, stream, count)
-        except (CommandError, RequestRefused) as error:
-            failure = error
-        if not ended.done():
-            ended.set_result(failure)
+        await _await_page(session, stream, count)
+        tasks.cancel()
 
     async with TaskGroup("blocked xread") as tasks:
-        followers = [tasks.start(follow(stream), name="stream") for stream in streams]
-        failure = await ended
-        for follower in followers:
-            follower.cancel()
-    if failure is not None:
-        raise failure
+        for stream in streams:
+            tasks.start(follow(stream), name="stream")
 
 
 async def _await_page(session: Session, stream: _Followed, count: int) -> None:
     """Outlasts elections, and the deletion and the creation of the stream."""
     request = stream.request(count)
     request.wait_ms = _WAIT_MS
-    while not (stream.page and stream.page.records):
+    while not stream.has_entries:
         changed = session.api.stream_entries.catalog_change()
         try:
             stream.page = await read_page(session, stream.key, request)
         except RequestRefused as refused:
             if refused.reason != "NO_LEADER":
                 raise
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(RETRY_S)
             continue
         if stream.page is None:
             await changed.wait()

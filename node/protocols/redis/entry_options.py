@@ -17,11 +17,10 @@ from node.api.redis_streams.entries import (
     TrimRule,
     pack_id,
 )
-from node.base.work.steps import Steps
+from node.base.work.steps import STEP_US, Steps, slices
 from node.protocols.redis.entry_fields import fitting_record, record_of
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import SYNTAX, CommandError, check_options, parse_integer
-from node.protocols.redis.pacing import STEP_US, slices
 
 POLICIES = {b"keepref": RefPolicy.KEEP, b"delref": RefPolicy.DROP, b"acked": RefPolicy.ACKED}
 

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 
-from node.api.redis_streams.entries import pack_id, page_ids, unpack_id
-from node.base.rpc.errors import RequestRefused
+from node.api.redis_streams.entries import (
+    UNRESERVED_BYTES_MAX,
+    UNRESERVED_PAGE_BYTES_MAX,
+    pack_id,
+    page_ids,
+    unpack_id,
+)
+from node.api.redis_streams.groups import REPLY_BYTES_MAX
 from node.protocols.redis.entry_ids import format_id, parse_range
 from node.protocols.redis.entry_replies import entry_replies
+from node.protocols.redis.group_info import full_groups
 from node.protocols.redis.handlers import (
     INTEGER_MAX,
     NO_SUCH_KEY,
@@ -17,15 +25,13 @@ from node.protocols.redis.handlers import (
     EncodedParts,
     Reply,
     Session,
-    is_missing,
+    bad_subcommand,
     parse_integer,
+    unless_missing,
 )
 from node.v1 import entries_pb2 as pb
 
-REPLY_BYTES_MAX = 32 << 20
 _FULL_COUNT = 10
-
-FullGroups = Callable[[Session, bytes, int], Awaitable[Reply]]
 
 
 class EntryList:
@@ -47,6 +53,11 @@ class EntryList:
         """Reads what the request asks for, and modifies it. `page` is its first page, if known."""
         count_max = request.count_max
         page = page or await read_page(session, key, request)
+        if page is not None and page.is_full and not page.records:
+            await session.await_room()
+            page = await read_page(session, key, request)
+        if page is not None and not session.has_room and page.ByteSize() > UNRESERVED_BYTES_MAX:
+            await session.await_room()
         while page is not None and page.records:
             self._pages.append(b"".join(await session.api.work.run(entry_replies(page))))
             self.count += len(page.records)
@@ -92,14 +103,13 @@ def between(
 async def read_page(
     session: Session, key: bytes, request: pb.ReadEntriesRequest
 ) -> pb.EntryPage | None:
-    """Returns None if the key does not exist."""
-    api = session.api.stream_entries
-    try:
-        return await api.read(*session.stream(key), request, session.new_context())
-    except RequestRefused as refused:
-        if is_missing(refused):
-            return None
-        raise
+    """Returns None if the key does not exist. A page that is too large to keep without a
+    reservation is returned full but empty, and EntryList reads it again."""
+    api, context = session.api.stream_entries, session.new_context()
+    page = await unless_missing(api.read(*session.stream(key), request, context))
+    if page is None or session.has_room or page.ByteSize() <= UNRESERVED_PAGE_BYTES_MAX:
+        return page
+    return pb.EntryPage(is_full=True)
 
 
 async def describe(
@@ -107,11 +117,19 @@ async def describe(
 ) -> pb.EntriesDescription | None:
     """Returns None if the key does not exist."""
     api, context = session.api.stream_entries, session.new_context()
+    return await unless_missing(
+        api.describe(*session.stream(key), context, entries_max=entries_max)
+    )
+
+
+@asynccontextmanager
+async def key_checked_first(session: Session, key: bytes) -> AsyncIterator[None]:
+    """Redis looks for the key before it parses some arguments, so their errors come second."""
     try:
-        return await api.describe(*session.stream(key), context, entries_max=entries_max)
-    except RequestRefused as refused:
-        if is_missing(refused):
-            return None
+        yield
+    except CommandError:
+        if await describe(session, key) is None:
+            raise CommandError(NO_SUCH_KEY) from None
         raise
 
 
@@ -128,16 +146,17 @@ async def xrevrange(session: Session, args: Sequence[bytes]) -> Reply:
     return await _range(session, args, parse_range(args[2], args[1]), is_reverse=True)
 
 
-async def xinfo_stream(session: Session, args: Sequence[bytes], full_groups: FullGroups) -> Reply:
+async def xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
     """`args` begins with the subcommand, as the client has spelled it."""
     key = args[1]
-    try:
+    async with key_checked_first(session, key):
         count = _full_count(args)
-    except CommandError:
-        if await describe(session, key) is None:  # Redis looks for the key first.
-            raise CommandError(NO_SUCH_KEY) from None
-        raise
-    described = await describe(session, key, 1 if count is None else count or 1 << 63)
+    entries_max = 1 if count is None else count or 1 << 63
+    described = await describe(session, key, entries_max)
+    if described is not None and described.ByteSize() > UNRESERVED_BYTES_MAX:
+        del described  # Any number of commands may be waiting.
+        await session.await_room()
+        described = await describe(session, key, entries_max)
     if described is None:
         raise CommandError(NO_SUCH_KEY)
     reply = _summary(described)
@@ -174,10 +193,7 @@ def _full_count(args: Sequence[bytes]) -> int | None:
     if not words or words == [b"full"]:
         return _FULL_COUNT if words else None
     if len(words) != 3 or words[:2] != [b"full", b"count"]:
-        raise CommandError(
-            "ERR unknown subcommand or wrong number of arguments for"
-            f" '{args[0].decode()}'. Try XINFO HELP."
-        )
+        raise bad_subcommand("XINFO", args[0])
     count = parse_integer(words[2])
     return _FULL_COUNT if count < 0 else count
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from node.api.redis_streams.entries import SEQUENCE_MAX, page_ids
-from node.base.work.steps import Steps
+from node.base.work.steps import STEP_US, Steps
 from node.protocols.redis.entry_fields import converted_fields, fields_of
-from node.protocols.redis.pacing import STEP_US
 from node.v1.entries_pb2 import EntryPage
 
 _SMALL_BYTES = 8 << 10

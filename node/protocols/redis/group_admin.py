@@ -14,6 +14,7 @@ from node.protocols.redis.handlers import (
     CommandError,
     Reply,
     Session,
+    bad_subcommand,
     is_missing,
     parse_integer,
 )
@@ -97,7 +98,7 @@ def _parse_options(args: Sequence[bytes], step: GroupStep) -> bool:
         if word.lower() == b"mkstream" and step.kind == GroupStep.KIND_CREATE:
             makes_stream = True
         elif word.lower() != b"entriesread" or (value := next(words, None)) is None:
-            raise _bad_subcommand(args)
+            raise bad_subcommand("XGROUP", args[0])
         elif (entries_read := parse_integer(value)) < -1:
             raise CommandError("ERR value for ENTRIESREAD must be positive or -1")
         elif entries_read == -1:
@@ -109,13 +110,6 @@ def _parse_options(args: Sequence[bytes], step: GroupStep) -> bool:
 
 def _parse_position(args: Sequence[bytes], step: GroupStep, *, is_complete: bool) -> None:
     if not is_complete:
-        raise _bad_subcommand(args)
+        raise bad_subcommand("XGROUP", args[0])
     if args[3] != b"$":
         step.id.CopyFrom(id_message(parse_id(args[3], strict=step.kind == GroupStep.KIND_CREATE)))
-
-
-def _bad_subcommand(args: Sequence[bytes]) -> CommandError:
-    return CommandError(
-        f"ERR unknown subcommand or wrong number of arguments for '{args[0].decode()}'."
-        " Try XGROUP HELP."
-    )

@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
 
-from node.api.redis_streams.entries import SEQUENCE_MAX
+from node.api.redis_streams.entries import SEQUENCE_MAX, UNRESERVED_BYTES_MAX
 from node.api.redis_streams.groups import READ_ENTRIES_MAX, Outcome, id_message, id_of, ids_of
-from node.base.work.steps import Steps
+from node.base.work.steps import Steps, mapped
 from node.protocols.redis.entry_ids import ID_US, format_id, parse_id, parse_range
 from node.protocols.redis.group_names import (
     IDS_MAX,
-    check_group,
     check_id_count,
     consumer_name,
     group_ref,
+    parse_for_group,
     quoted,
     requiring_group,
 )
@@ -29,7 +29,6 @@ from node.protocols.redis.handlers import (
     check_options,
     parse_integer,
 )
-from node.protocols.redis.pacing import mapped
 from node.v1.pending_pb2 import GroupStep
 
 _COUNT, _COUNT_MAX = 100, INTEGER_MAX // 16
@@ -39,13 +38,9 @@ _BAD_COUNT = "ERR COUNT must be > 0"
 async def xclaim(session: Session, args: Sequence[bytes]) -> Reply:
     ref = group_ref(session, args[0], args[1])
     with requiring_group(args[0], args[1]):
-        try:
-            step = await session.api.work.run(_parse_claim(args))
-        except CommandError:
-            await check_group(session, ref)
-            raise
-        outcome = await session.api.stream_groups.step(ref, step, session.new_context())
-    return await session.api.work.run(_claimed(outcome, step))
+        step = await parse_for_group(session, ref, _parse_claim(args))
+        outcome = await session.api.stream_groups.step(ref, step, session.new_context(), session)
+    return await _claimed(session, outcome, step)
 
 
 async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
@@ -63,19 +58,21 @@ async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
             raise CommandError(_BAD_COUNT)
     ref = group_ref(session, args[0], args[1])
     with requiring_group(args[0], args[1]):
-        outcome = await session.api.stream_groups.step(ref, step, session.new_context())
+        outcome = await session.api.stream_groups.step(ref, step, session.new_context(), session)
     result = outcome.result
     return [
         format_id(id_of(result.next)),
-        await session.api.work.run(_claimed(outcome, step)),
+        await _claimed(session, outcome, step),
         list(map(format_id, ids_of(result.deleted))),
     ]
 
 
-def _claimed(outcome: Outcome, step: GroupStep) -> Steps[Reply]:
+async def _claimed(session: Session, outcome: Outcome, step: GroupStep) -> Reply:
     if step.just_id:
-        return (yield from mapped(format_id, ids_of(outcome.result.entries), ID_US))
-    return (yield from delivered_entries(outcome, step))
+        return await session.api.work.run(mapped(format_id, ids_of(outcome.result.entries), ID_US))
+    if outcome.size > UNRESERVED_BYTES_MAX:
+        await session.await_room()
+    return await session.api.work.run(delivered_entries(outcome, step))
 
 
 def _new_step(kind: GroupStep.Kind, args: Sequence[bytes], command: str) -> GroupStep:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
+from node.api.redis_streams.entries import UNRESERVED_BYTES_MAX
 from node.api.redis_streams.groups import (
     ID_MAX,
     READ_ENTRIES_MAX,
@@ -14,6 +14,7 @@ from node.api.redis_streams.groups import (
     id_of,
     ids_of,
 )
+from node.base.work.runners import WorkPace
 from node.protocols.redis.entry_ids import format_id, parse_range
 from node.protocols.redis.group_names import (
     CONSUMER_NAME_BYTES_MAX,
@@ -29,15 +30,19 @@ from node.protocols.redis.handlers import (
     CommandError,
     Reply,
     Session,
+    encoded_array,
     parse_integer,
 )
-from node.protocols.redis.pacing import mapped
 from node.v1 import pending_pb2 as pb
 
 LISTED_MAX = 100_000  # pending entries in one reply
 
 _PAGE_ENTRIES = 2_000
 _TOO_LONG = f"ERR the reply would list more than {LISTED_MAX} pending entries; ask for fewer"
+# Rows are encoded at once, because the garbage collector would visit every list.
+_ROW = b"*4\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n:%d\r\n:%d\r\n"
+_CONSUMER_ROW = b"*3\r\n$%d\r\n%b\r\n:%d\r\n:%d\r\n"
+_UNRESERVED_ROWS_MAX = UNRESERVED_BYTES_MAX // CONSUMER_NAME_BYTES_MAX
 
 
 class _Listed(NamedTuple):
@@ -48,6 +53,13 @@ class _Listed(NamedTuple):
     delivered_at_ms: int
     idle_ms: int
     deliveries: int
+
+    def row(self, time_ms: int) -> bytes:
+        name = self.consumer
+        return _ROW % (len(self.id), self.id, len(name), name, time_ms, self.deliveries)
+
+    def consumer_row(self) -> bytes:
+        return _CONSUMER_ROW % (len(self.id), self.id, self.delivered_at_ms, self.deliveries)
 
 
 async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
@@ -65,16 +77,13 @@ async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
     if len(rest) > 3:
         query.consumer = rest[3][: CONSUMER_NAME_BYTES_MAX + 1]
     with requiring_group(args[0], args[1]):
-        found = await _list(
-            session, group_ref(session, args[0], args[1]), query, count, first, last
-        )
-    rows = mapped(lambda one: [one.id, one.consumer, one.idle_ms, one.deliveries], found, 1)
-    return await session.api.work.run(rows)
+        found = _list(session, group_ref(session, args[0], args[1]), query, count, first, last)
+        return encoded_array([one.row(one.idle_ms) async for one in found])
 
 
 async def _summary(session: Session, key: bytes, group: bytes) -> Reply:
     with requiring_group(key, group):
-        info, _ = await _one_group(session, key, group)
+        info, _ = await _one_group(session, group_ref(session, key, group))
     if not info.pending:
         return [0, None, None, NULL_ARRAY]
     return [
@@ -94,14 +103,14 @@ async def xinfo_groups(session: Session, args: Sequence[bytes]) -> Reply:
             b"pending": info.pending,
             **_position(info),
         }
-        for name, _, info in await _all_groups(session, args[1], with_consumers=False)
+        for name, _, info in await _all_groups(session, args[1])
     ]
 
 
 async def xinfo_consumers(session: Session, args: Sequence[bytes]) -> Reply:
     """`args` begins with the subcommand."""
     with requiring_group(args[1], args[2], NO_SUCH_KEY):
-        info, now_ms = await _one_group(session, args[1], args[2])
+        info, now_ms = await _one_group(session, group_ref(session, args[1], args[2]))
     return [
         {
             b"name": one.name,
@@ -115,12 +124,18 @@ async def xinfo_consumers(session: Session, args: Sequence[bytes]) -> Reply:
 
 async def full_groups(session: Session, key: bytes, count: int) -> Reply:
     """Lists at most `count` pending entries of each group and consumer, or all if it is 0."""
-    replies, count, room = [], count or INTEGER_MAX, LISTED_MAX
-    for name, ref, info in await _all_groups(session, key, with_consumers=True):
-        room -= min(count, info.pending) + sum(min(count, one.pending) for one in info.consumers)
-        if room < -LISTED_MAX:
-            raise CommandError(_TOO_LONG)
+    replies, count, entries, consumers = [], count or INTEGER_MAX, 0, 0
+    for name, ref, _ in await _all_groups(session, key):
         with requiring_group(key, name):
+            info, _ = await _one_group(session, ref)
+            entries += sum(min(count, one.pending) for one in info.consumers)
+            entries, consumers = entries + min(count, info.pending), consumers + info.consumer_count
+            if entries > 2 * LISTED_MAX:
+                raise CommandError(_TOO_LONG)
+            if consumers > LISTED_MAX:
+                raise CommandError(f"ERR the reply would list more than {LISTED_MAX} consumers")
+            if entries + consumers > _UNRESERVED_ROWS_MAX:
+                await session.await_room()
             replies.append({b"name": name, **await _full_group(session, ref, info, count)})
     return replies
 
@@ -129,34 +144,31 @@ async def _full_group(
     session: Session, ref: GroupRef, info: pb.GroupInfo, count: int
 ) -> dict[bytes, Reply]:
     wanted = max(count, READ_ENTRIES_MAX) if info.pending <= READ_ENTRIES_MAX else count
-    listed = await _list(session, ref, pb.PendingQuery(), wanted)
-    by_consumer: dict[bytes, list[_Listed]] = {}
-    for entry in listed:
+    rows, by_consumer = list[bytes](), dict[bytes, list[bytes]]()
+    async for entry in _list(session, ref, pb.PendingQuery(), wanted):
+        rows.append(entry.row(max(0, entry.delivered_at_ms)))
         if entry.delivered_at_ms >= 0:
-            by_consumer.setdefault(entry.consumer, []).append(entry)
-    consumers: list[Reply] = []
+            by_consumer.setdefault(entry.consumer, []).append(entry.consumer_row())
+    consumers, pace = list[Reply](), WorkPace()
     for one in info.consumers:
-        if len(consumers) % _PAGE_ENTRIES == _PAGE_ENTRIES - 1:
-            await asyncio.sleep(0)
+        await pace.spend(5)
         if len(own := by_consumer.get(one.name, [])[:count]) < min(count, one.pending):
-            own = await _list(session, ref, pb.PendingQuery(consumer=one.name), count)
+            found = _list(session, ref, pb.PendingQuery(consumer=one.name), count)
+            own = [entry.consumer_row() async for entry in found]
         consumers.append(
             {
                 b"name": one.name,
                 b"seen-time": one.seen_at_ms,
                 b"active-time": one.active_at_ms,
                 b"pel-count": one.pending,
-                b"pending": [[entry.id, entry.delivered_at_ms, entry.deliveries] for entry in own],
+                b"pending": encoded_array(own),
             }
         )
     return {
         **_position(info),
         b"pel-count": info.pending,
         b"nacked-count": info.unowned,
-        b"pending": [
-            [entry.id, entry.consumer, max(0, entry.delivered_at_ms), entry.deliveries]
-            for entry in listed[:count]
-        ],
+        b"pending": encoded_array(rows[:count]),
         b"consumers": consumers,
     }
 
@@ -175,19 +187,21 @@ def _since(at_ms: int, now_ms: int) -> int:
     return -1 if at_ms < 0 else max(0, now_ms - at_ms)
 
 
-async def _one_group(session: Session, key: bytes, group: bytes) -> tuple[pb.GroupInfo, int]:
-    ref, context = group_ref(session, key, group), session.new_context()
-    groups, now_ms = await session.api.stream_groups.info(ref, context, with_consumers=True)
-    return groups[ref.name], now_ms
+async def _one_group(session: Session, ref: GroupRef) -> tuple[pb.GroupInfo, int]:
+    api = session.api.stream_groups
+    groups, now_ms = await api.info(ref, session.new_context(), with_consumers=True)
+    if session.has_room or groups[ref.name].ByteSize() <= UNRESERVED_BYTES_MAX:
+        return groups[ref.name], now_ms
+    del groups  # Any number of commands may be waiting.
+    await session.await_room()
+    return await _one_group(session, ref)
 
 
-async def _all_groups(
-    session: Session, key: bytes, *, with_consumers: bool
-) -> list[tuple[bytes, GroupRef, pb.GroupInfo]]:
+async def _all_groups(session: Session, key: bytes) -> list[tuple[bytes, GroupRef, pb.GroupInfo]]:
     """Returns the groups sorted by name."""
     api, ref = session.api.stream_groups, GroupRef(*session.stream(key), "")
     with requiring_group(key, b"", NO_SUCH_KEY):
-        groups, _ = await api.info(ref, session.new_context(), with_consumers=with_consumers)
+        groups, _ = await api.info(ref, session.new_context(), with_consumers=False)
     found = [(group_name(name), ref._replace(name=name), info) for name, info in groups.items()]
     return sorted(found, key=lambda one: one[:2])
 
@@ -199,21 +213,22 @@ async def _list(
     count: int,
     first: int = 0,
     last: int = ID_MAX,
-) -> list[_Listed]:
-    found: list[_Listed] = []
+) -> AsyncIterator[_Listed]:
+    found = 0
     query.last.CopyFrom(id_message(last))
     while True:
         query.first.CopyFrom(id_message(first))
-        query.count = min(count - len(found), _PAGE_ENTRIES)
+        query.count = min(count - found, _PAGE_ENTRIES)
         page = await session.api.stream_groups.pending(ref, query, session.new_context())
         ids, names, now_ms = list(ids_of(page.entries)), list(page.names), page.now_ms
         rows = zip(ids, page.consumers, page.delivered_at_ms, page.delivery_counts, strict=True)
-        found += (
-            _Listed(format_id(entry_id), names[consumer], at_ms, _since(at_ms, now_ms), deliveries)
-            for entry_id, consumer, at_ms, deliveries in rows
-        )
-        if len(found) > LISTED_MAX:
+        if (found := found + len(ids)) > LISTED_MAX:
             raise CommandError(_TOO_LONG)
-        if len(found) == count or len(ids) < query.count or ids[-1] == last:
-            return found
+        if found > _UNRESERVED_ROWS_MAX:
+            await session.await_room()
+        for entry_id, owner, at_ms, deliveries in rows:
+            idle_ms = _since(at_ms, now_ms)
+            yield _Listed(format_id(entry_id), names[owner], at_ms, idle_ms, deliveries)
+        if found == count or len(ids) < query.count or ids[-1] == last:
+            return
         first = ids[-1] + 1

@@ -5,22 +5,23 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import TypeVar
 
 from node.api.redis_streams.groups import MISSING, GroupRef
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps
+from node.base.work.steps import STEP_US, Steps, slices
 from node.protocols.redis import replies
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Session
 from node.protocols.redis.names import KEY_BYTES_MAX, key_of, name_of
-from node.protocols.redis.pacing import STEP_US, slices
 from node.v1 import pending_pb2 as pb
+
+T = TypeVar("T")
 
 CONSUMER_NAME_BYTES_MAX = 1_000
 IDS_MAX = 100_000  # in one command
 
 _IDS_PER_STEP, _ID_BYTES = 1_000, 40
-_SEQ_MASK = (1 << 64) - 1
 _USUAL_IDS = re.compile(rb"[0-9]{1,19}-[0-9]{1,19}(?: [0-9]{1,19}-[0-9]{1,19})*+")
 
 
@@ -61,10 +62,6 @@ def check_id_count(count: int) -> None:
         raise CommandError(f"ERR a command takes at most {IDS_MAX} IDs")
 
 
-def entries_of(ids: Sequence[int]) -> pb.EntryColumns:
-    return pb.EntryColumns(ms=[n >> 64 for n in ids], seq=[n & _SEQ_MASK for n in ids])
-
-
 def quoted(name: bytes) -> str:
     return f"'{replies.quoted(name, KEY_BYTES_MAX)}'"
 
@@ -94,3 +91,11 @@ def requiring_group(key: bytes, group: bytes, no_key: str = "") -> Iterator[None
 async def check_group(session: Session, ref: GroupRef) -> None:
     """Redis looks for the group before it parses most arguments, so their errors come second."""
     await session.api.stream_groups.check(ref, session.new_context())
+
+
+async def parse_for_group(session: Session, ref: GroupRef, parsing: Steps[T]) -> T:
+    try:
+        return await session.api.work.run(parsing)
+    except CommandError:
+        await check_group(session, ref)
+        raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from itertools import islice
+from itertools import chain, islice
 
 from node.api.redis_streams.entries import page_ids
 from node.api.redis_streams.groups import (
@@ -17,7 +17,7 @@ from node.api.redis_streams.groups import (
     ids_of,
 )
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps
+from node.base.work.steps import STEP_US, Steps, weighed
 from node.protocols.redis.entry_following import STREAMS_MAX, parse_timeout_ms
 from node.protocols.redis.entry_ids import format_id, parse_id
 from node.protocols.redis.entry_replies import entry_replies
@@ -30,9 +30,9 @@ from node.protocols.redis.handlers import (
     Pairs,
     Reply,
     Session,
+    encoded_array,
     parse_integer,
 )
-from node.protocols.redis.pacing import STEP_US
 from node.v1.pending_pb2 import GroupStep
 
 _STREAMS_PER_TURN = 16
@@ -92,7 +92,7 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
     reads: list[StreamRead] = []
     try:
         for key, position in zip(options.keys, options.positions, strict=True):
-            reads.append(StreamRead(group_ref(session, key, group), GroupStep()))
+            reads.append(StreamRead(group_ref(session, key, group), GroupStep(), session))
             reads[-1].step.CopyFrom(options.step)
             _parse_position(position, reads[-1].step)
             if not len(reads) % _STREAMS_PER_TURN:
@@ -123,8 +123,9 @@ def delivered_entries(outcome: Outcome, step: GroupStep) -> Steps[Reply]:
         replies += yield from entry_replies(page)
     has_claims = step.kind == GroupStep.KIND_READ_NEW and step.HasField("min_idle_ms")
     if len(replies) == outcome.done and not has_claims:
-        return EncodedParts((b"*%d\r\n" % len(replies), *replies))
-    by_id = dict(zip((n for page in outcome.pages for n in page_ids(page)), replies, strict=True))
+        return encoded_array(replies)
+    ids = yield from weighed(page_ids, outcome.pages, lambda page: len(page.records))
+    by_id = dict(zip(chain.from_iterable(ids), replies, strict=True))
     claims = zip(result.idle_ms, result.delivery_counts, strict=True)
     entries: list[Reply] = []
     for entry_id in islice(ids_of(result.entries), outcome.done):

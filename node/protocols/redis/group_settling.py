@@ -7,18 +7,26 @@ from collections.abc import Sequence
 from node.api.redis_streams.entries import RefPolicy
 from node.api.redis_streams.groups import MISSING, GroupRef, ids_of
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps
+from node.base.work.runners import WorkPace
+from node.base.work.steps import Steps, slices
 from node.protocols.redis.entry_changes import parse_deletion
 from node.protocols.redis.group_names import (
-    check_group,
-    entries_of,
     group_ref,
     parse_entries,
+    parse_for_group,
     quoted,
     requiring_group,
 )
-from node.protocols.redis.handlers import CommandError, Reply, Session, check_options, parse_integer
-from node.v1.pending_pb2 import EntryColumns, GroupStep, StepResult
+from node.protocols.redis.handlers import (
+    CommandError,
+    Reply,
+    Session,
+    check_options,
+    parse_integer,
+    unless_missing,
+)
+from node.protocols.redis.names import NAME_US
+from node.v1.pending_pb2 import GroupStep, StepResult
 from quorumq.v1.messaging_pb2 import AckRequest
 
 _NOT_FOUND = -1
@@ -54,11 +62,7 @@ async def _settle(
     """Returns None if the key or the group does not exist, which is no error here."""
     ref = group_ref(session, args[0], args[1])
     try:
-        try:
-            step.entries.CopyFrom(await session.api.work.run(parse_entries(ids)))
-        except CommandError:
-            await check_group(session, ref)
-            raise
+        step.entries.CopyFrom(await parse_for_group(session, ref, parse_entries(ids)))
         return (await session.api.stream_groups.step(ref, step, session.new_context())).result
     except RequestRefused as refused:
         if refused.reason not in MISSING:
@@ -66,44 +70,43 @@ async def _settle(
         return None
 
 
-async def prepare_xack(
-    session: Session, args: Sequence[bytes], taken: dict[GroupRef, set[int]]
-) -> tuple[int, list[AckRequest]]:
-    """Returns the reply of an XACK within MULTI, and the requests for the broker's transaction.
+async def prepare_xacks(
+    session: Session, commands: Sequence[Sequence[bytes]]
+) -> tuple[list[Reply], list[AckRequest]]:
+    """Returns the replies to the XACKs of a MULTI, and the requests for the broker's transaction.
 
-    `taken` collects the entries of that transaction's XACKs. If the transaction fails with
-    TRANSACTION_ABORTED, another client may have acknowledged one, so prepare them all again.
+    If that fails with TRANSACTION_ABORTED, another client may have acknowledged one of the entries,
+    so they must all be prepared again.
     """
-    ref, api = group_ref(session, args[0], args[1]), session.api.stream_groups
-    known, requests = taken.setdefault(ref, set()), list[AckRequest]()
-    before = len(known)
-    try:
+    counts, errors, pace = [0] * len(commands), dict[int, Reply](), WorkPace()
+    named: dict[GroupRef, dict[int, int]] = {}  # Each id counts for the first command that has it.
+    for place, args in enumerate(commands):
+        await pace.spend(NAME_US)
         try:
-            entries = await session.api.work.run(parse_entries(args[2:]))
-        except CommandError:
-            await check_group(session, ref)
-            raise
-        for at in range(0, len(entries.ms), _PREPARED_AT_ONCE):
-            ms, seq = (one[at : at + _PREPARED_AT_ONCE] for one in (entries.ms, entries.seq))
-            wanted = [n for n in ids_of(EntryColumns(ms=ms, seq=seq)) if n not in known]
-            ids, request = await api.prepare_ack(ref, entries_of(wanted), session.new_context())
-            known.update(ids)
-            requests += [] if request is None else [request]
-    except RequestRefused as refused:
-        if refused.reason not in MISSING:
-            raise
-        return 0, []
-    return len(known) - before, requests
+            ref = group_ref(session, args[0], args[1])
+            entries = await unless_missing(parse_for_group(session, ref, parse_entries(args[2:])))
+        except CommandError as error:
+            errors[place] = error.with_traceback(None)
+            continue
+        places = named.setdefault(ref, {})
+        for entry_id in ids_of(entries) if entries else ():
+            places.setdefault(entry_id, place)
+            await pace.spend(1)
+    api, requests = session.api.stream_groups, list[AckRequest]()
+    for ref, places in named.items():
+        for ids in slices(list(places), _PREPARED_AT_ONCE):
+            if prepared := await unless_missing(api.prepare_ack(ref, ids, session.new_context())):
+                requests.append(prepared[1])
+                for entry_id in prepared[0]:
+                    counts[places[entry_id]] += 1
+            await pace.spend(NAME_US + 10 * len(ids))
+    return [errors.get(place, count) for place, count in enumerate(counts)], requests
 
 
 async def xnack(session: Session, args: Sequence[bytes]) -> Reply:
     ref = group_ref(session, args[0], args[1])
     with requiring_group(args[0], args[1]):
-        try:
-            step = await session.api.work.run(_parse_nack(args[2:]))
-        except CommandError:
-            await check_group(session, ref)
-            raise
+        step = await parse_for_group(session, ref, _parse_nack(args[2:]))
         return (await session.api.stream_groups.step(ref, step, session.new_context())).result.count
 
 

@@ -7,13 +7,17 @@ length that the command table allows. It raises CommandError or RequestRefused.
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
-from node.api.redis_streams.entries import EntryWriter
+from node.api.redis_streams.entries import EntryWriter, ReplyRoom
+from node.api.redis_streams.groups import MISSING
 from node.base.rpc.errors import RequestRefused
+
+T = TypeVar("T")
 
 INTEGER_MAX = (1 << 63) - 1
 OPTIONS_MAX = 4_096  # arguments of a command other than its fields, ids or keys
@@ -54,7 +58,7 @@ OK, NULL_ARRAY = Encoded(b"+OK\r\n"), NullArray()
 Reply = object
 
 
-class Session(Protocol):
+class Session(ReplyRoom, Protocol):
     """Describes a connection to its handlers. `writers` is a cache by key, which the connection
     clears when its user or its namespace changes. `may_block` is False within MULTI."""
 
@@ -64,8 +68,7 @@ class Session(Protocol):
 
     def new_context(self) -> RequestContext: ...
 
-    async def await_room(self) -> None:
-        """Waits until the node has the memory for a reply of more than one page."""
+    async def release_room(self) -> None: ...
 
     def stream(self, key: bytes) -> tuple[str, int]:
         """Returns the topic and the partition that a key names, whether or not they exist."""
@@ -74,9 +77,28 @@ class Session(Protocol):
         """Creates an empty stream that keeps its entries, unless the key exists."""
 
 
+def encoded_array(elements: list[bytes]) -> EncodedParts:
+    return EncodedParts((b"*%d\r\n" % len(elements), *elements))
+
+
 def is_missing(refused: RequestRefused) -> bool:
     """Returns whether the refusal means that a key does not exist."""
     return refused.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND")
+
+
+async def unless_missing(call: Awaitable[T]) -> T | None:
+    """Returns None if the key or the group does not exist."""
+    try:
+        return await call
+    except RequestRefused as refused:
+        if refused.reason in MISSING:
+            return None
+        raise
+
+
+def bad_subcommand(command: str, name: bytes) -> CommandError:
+    text = f"unknown subcommand or wrong number of arguments for '{name.decode()}'"
+    return CommandError(f"ERR {text}. Try {command} HELP.")
 
 
 def check_options(count: int) -> None:

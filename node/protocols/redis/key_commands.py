@@ -6,14 +6,12 @@ import asyncio
 import re
 from collections.abc import Iterable, Sequence
 
-from cluster.tasks import TaskGroup
 from node.api.redis_streams.keys import Topic, key_of_stream
-from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps
+from node.base.rpc.fan_out import ask_each
+from node.base.work.steps import Steps, mapped, slices
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.names import NAME_US, key_of
-from node.protocols.redis.pacing import mapped
 from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
@@ -84,21 +82,12 @@ async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 async def _delete(session: ClientSession, topics: Iterable[Topic]) -> int:
-    waiting, outcomes, refusals = iter(topics), list[bool](), list[RequestRefused]()
-
-    async def delete_some() -> None:
-        try:
-            for topic in waiting:
-                outcomes.append(await session.keys.delete(topic, session.new_context()))
-        except RequestRefused as refused:
-            refusals.append(refused)
-
-    async with TaskGroup("deletions") as tasks:
-        for _ in range(_PARALLEL_DELETIONS):
-            tasks.start(delete_some(), name="delete")
-    if refusals:
-        raise refusals[0]
-    return sum(outcomes)
+    count = 0
+    for some in slices(list(topics), _PARALLEL_DELETIONS):
+        count += sum(
+            await ask_each(some, lambda one: session.keys.delete(one, session.new_context()))
+        )
+    return count
 
 
 async def _flush(session: ClientSession, args: Sequence[bytes], namespaces: list[str]) -> Reply:

@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Any
 
 from node.base.rpc.errors import refused_of
-from node.base.work.steps import Steps, completed
+from node.base.work.steps import STEP_US, Steps, completed
 from node.protocols.redis.handlers import (
     CommandError,
     Encoded,
@@ -16,7 +16,6 @@ from node.protocols.redis.handlers import (
     Pairs,
     Reply,
 )
-from node.protocols.redis.pacing import STEP_US
 
 CONTAINERS = (list, tuple, dict, Pairs)
 _PARTS_PER_STEP, _COPIED_BYTES_MAX = 1_024, 4_096

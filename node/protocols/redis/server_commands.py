@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from node.api.redis_streams.keys import Topic
 from node.api.topics.topology import REPLICATION_FACTOR
+from node.base.work.steps import mapped, weighed
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.connection_commands import REDIS_VERSION
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.key_commands import keys_of_topic
-from node.protocols.redis.pacing import mapped, weighed
 from node.protocols.redis.parser import COMMAND_BYTES_MAX
 from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import Members, Text, status

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -13,17 +14,17 @@ from node.api.auth.credentials import Credentials
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.redis_streams.entries import EntryWriter
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.work.steps import mapped
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import CommandError, EncodedParts, Reply
 from node.protocols.redis.names import KEY_BYTES_MAX, NAME_US, name_of
-from node.protocols.redis.pacing import mapped
 from node.protocols.redis.replies import CONTAINERS, encoding, quoted
 
 DATABASES = 16
-LARGE_READS_MAX = 2
+LARGE_INPUT_BYTES = 2 << 20  # An XADD or EXEC above this reserves the memory for its records.
 _PARTITION_KEY = re.compile(rb"(.{0,%d})#(0|[1-9][0-9]{0,3})" % KEY_BYTES_MAX, re.DOTALL)
 
 
@@ -38,6 +39,9 @@ class Client(Protocol):
 
     @property
     def is_congested(self) -> bool: ...
+
+    @property
+    def account(self) -> str: ...
 
     async def log_in(self, credentials: Credentials | None) -> None:
         """Replaces the identity, or raises RequestRefused and keeps it."""
@@ -61,7 +65,6 @@ class SharedBySessions:
         self.table, self.since_ms = table, since_ms
         self.sessions: dict[ClientSession, None] = {}  # those whose sockets are open
         self.client_ids = itertools.count(1)
-        self.large_reads = asyncio.Semaphore(LARGE_READS_MAX)
 
 
 class ClientSession:
@@ -80,7 +83,7 @@ class ClientSession:
         self.last_command = "NULL"
         self.is_blocked = False
         self.output_resumed = asyncio.Event()
-        self._reads_much = False
+        self.has_room = False
         self.select(0)
 
     def new_context(self) -> RequestContext:
@@ -111,21 +114,26 @@ class ClientSession:
         except Exception as failure:
             return as_reply(failure)
         finally:
-            self._end_large_read()
+            if self.has_room and self.may_block:  # EXEC keeps the replies to its commands.
+                await self.release_room()
 
-    def _end_large_read(self) -> None:
-        if self._reads_much:
-            self._reads_much = False
-            self.shared.large_reads.release()
+    async def release_room(self) -> None:
+        self.has_room = False
+        await self._room.aclose()
 
     async def await_room(self) -> None:
-        """Lets few commands at a time collect a large reply, and none while much is unread."""
-        while not self._reads_much:
-            await self.shared.large_reads.acquire()
-            self._reads_much = True
+        """Lets few commands at a time build large records or replies, and none while much is
+        unread."""
+        client = self.client
+        while not self.has_room:
+            self._room = AsyncExitStack()
+            await self._room.enter_async_context(
+                client.server.budget.inflations.reserved(client.account)
+            )
+            self.has_room = True
             await asyncio.sleep(0)  # The reply of the previous holder is not counted yet.
-            if self.client.is_congested:
-                self._end_large_read()  # Other users may still have room.
+            if client.is_congested:
+                await self.release_room()  # Other users may still have room.
                 self.output_resumed.clear()
                 await self.output_resumed.wait()
 

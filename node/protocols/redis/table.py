@@ -2,44 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from node.protocols.redis import (
     connection_commands,
     entry_adding,
     entry_changes,
     entry_following,
     entry_reading,
-    group_commands,
+    group_admin,
+    group_claiming,
+    group_info,
+    group_reading,
+    group_settling,
     key_commands,
     server_commands,
     transactions,
 )
 from node.protocols.redis.command import Command
-from node.protocols.redis.handlers import Reply, Session
 
 _FIRST, _SECOND = (1, 1), (2, 2)
 
-
-async def _xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
-    return await entry_reading.xinfo_stream(session, args, group_commands.full_groups)
-
-
-def _for_groups(name: str, arity: int, flags: str, keys: tuple[int, int] = _FIRST) -> Command:
-    return Command(name, arity, group_commands.HANDLERS[name], flags, keys)
-
-
 _XINFO = (
-    Command("xinfo|stream", -3, _xinfo_stream, "readonly", _SECOND),
-    _for_groups("xinfo|groups", 3, "readonly", _SECOND),
-    _for_groups("xinfo|consumers", 4, "readonly", _SECOND),
+    Command("xinfo|stream", -3, entry_reading.xinfo_stream, "readonly", _SECOND),
+    Command("xinfo|groups", 3, group_info.xinfo_groups, "readonly", _SECOND),
+    Command("xinfo|consumers", 4, group_info.xinfo_consumers, "readonly", _SECOND),
 )
 _XGROUP = (
-    _for_groups("xgroup|create", -5, "write denyoom", _SECOND),
-    _for_groups("xgroup|setid", -5, "write", _SECOND),
-    _for_groups("xgroup|destroy", 4, "write", _SECOND),
-    _for_groups("xgroup|createconsumer", 5, "write denyoom", _SECOND),
-    _for_groups("xgroup|delconsumer", 5, "write", _SECOND),
+    Command("xgroup|create", -5, group_admin.xgroup_create, "write denyoom", _SECOND),
+    Command("xgroup|setid", -5, group_admin.xgroup_setid, "write", _SECOND),
+    Command("xgroup|destroy", 4, group_admin.xgroup_destroy, "write", _SECOND),
+    Command(
+        "xgroup|createconsumer", 5, group_admin.xgroup_createconsumer, "write denyoom", _SECOND
+    ),
+    Command("xgroup|delconsumer", 5, group_admin.xgroup_delconsumer, "write", _SECOND),
 )
 _STREAM_COMMANDS = (
     Command("xadd", -5, entry_adding.xadd, "write denyoom fast", _FIRST),
@@ -55,13 +49,13 @@ _STREAM_COMMANDS = (
     Command("xidmprecord", 5, entry_changes.xidmprecord, "write denyoom fast", _FIRST),
     Command("xinfo", -2, None, subcommands=_XINFO),
     Command("xgroup", -2, None, subcommands=_XGROUP),
-    _for_groups("xreadgroup", -7, "write blocking movablekeys", (0, 0)),
-    _for_groups("xack", -4, "write fast"),
-    _for_groups("xackdel", -6, "write fast"),
-    _for_groups("xnack", -7, "write fast"),
-    _for_groups("xpending", -3, "readonly"),
-    _for_groups("xclaim", -6, "write fast"),
-    _for_groups("xautoclaim", -6, "write fast"),
+    Command("xreadgroup", -7, group_reading.xreadgroup, "write blocking movablekeys"),
+    Command("xack", -4, group_settling.xack, "write fast", _FIRST),
+    Command("xackdel", -6, group_settling.xackdel, "write fast", _FIRST),
+    Command("xnack", -7, group_settling.xnack, "write fast", _FIRST),
+    Command("xpending", -3, group_info.xpending, "readonly", _FIRST),
+    Command("xclaim", -6, group_claiming.xclaim, "write fast", _FIRST),
+    Command("xautoclaim", -6, group_claiming.xautoclaim, "write fast", _FIRST),
 )
 
 # The keys are the names in upper case.

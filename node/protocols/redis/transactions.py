@@ -9,18 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from node.api.redis_streams.groups import GroupRef
+from node.api.redis_streams.entries import UNRESERVED_BYTES_MAX
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps
+from node.base.work.steps import Steps, mapped
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
-from node.protocols.redis.group_commands import prepare_xack
+from node.protocols.redis.group_settling import prepare_xacks
 from node.protocols.redis.handlers import OK, CommandError, EncodedParts, Reply
-from node.protocols.redis.pacing import mapped
 from node.protocols.redis.parser import size_of
 from node.protocols.redis.replies import encode, error_text, status
-from node.protocols.redis.session import ClientSession, QueuedCommands, as_reply
-from quorumq.v1.messaging_pb2 import AckRequest
+from node.protocols.redis.session import LARGE_INPUT_BYTES, ClientSession, QueuedCommands, as_reply
 
 QUEUED_COMMANDS_MAX = 100_000
 QUEUED_BYTES_MAX = 48 << 20
@@ -34,7 +32,7 @@ _NEUTRAL = ("ping", "echo", "time", "unwatch", "wait", "waitaof")
 # Neither the replies to these nor their effects depend on the pending lists.
 _IGNORING_ACKS = ("xadd", "xdel", "xlen", "xrange", "xrevrange", "xread", "exists", "type", "ttl")
 _ATTEMPTS_MAX = 5
-_COMMANDS_PER_TURN, _XACKS_PER_TURN = 256, 16
+_COMMANDS_PER_TURN = 256
 _QUEUED = status("QUEUED")
 _ABORTED = "EXECABORT Transaction discarded because of"
 
@@ -101,6 +99,8 @@ async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
     try:
         if queued.has_error:
             raise CommandError(f"{_ABORTED} previous errors.")
+        if queued.size > LARGE_INPUT_BYTES:
+            await session.await_room()
         return await _run_all(session, queued.requests)
     finally:
         session.may_block = True
@@ -130,6 +130,8 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
         has_written |= "write" in command.flags
         replies.append(encoded := EncodedParts(encode(reply, session.version)))
         room -= sum(map(len, encoded))
+        if EXEC_REPLY_BYTES_MAX - room > UNRESERVED_BYTES_MAX:
+            await session.await_room()
         session.client.server.counted.count(command.label)
         if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
             await asyncio.sleep(0)
@@ -182,23 +184,14 @@ async def _commit(session: ClientSession, requests: Requests) -> list[Reply]:
 
 
 async def _try_commit(session: ClientSession, requests: Requests) -> list[Reply]:
-    acks: list[AckRequest] = []
-    replies: dict[int, Reply] = {}
-    taken: dict[GroupRef, set[int]] = {}
-    for at, (command, request) in enumerate(requests):
-        if command.name == "xack":
-            try:
-                replies[at], prepared = await prepare_xack(session, request[1:], taken)
-            except CommandError as error:
-                replies[at] = error
-            else:
-                acks += prepared
-            if len(replies) % _XACKS_PER_TURN == 0:
-                await asyncio.sleep(0)
-    xadds = (request for command, request in requests if command.name == "xadd")
-    adds = await session.api.work.run(mapped(lambda request: request[1:], xadds, 1))
-    added = iter(await add_atomically(session, adds, acks))
-    return [replies[at] if at in replies else next(added) for at in range(len(requests))]
+    args: dict[str, list[list[bytes]]] = {name: [] for name in _ATOMIC}
+    await session.api.work.run(
+        mapped(lambda one: args[one[0].name].append(one[1][1:]), requests, 1)
+    )
+    counts, acks = await prepare_xacks(session, args["xack"])
+    added = await add_atomically(session, args["xadd"], acks)
+    replies = {"xack": iter(counts), "xadd": iter(added)}
+    return [next(replies[command.name]) for command, _ in requests]
 
 
 COMMANDS = (

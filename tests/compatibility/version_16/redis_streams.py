@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from typing import Any
 
 from redis.asyncio import Redis
@@ -25,11 +27,28 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
             assert await redis.xrange("redis-out") == outputs
             return await redis.execute_command("XDELEX", "redis-in", "ACKED", "IDS", 1, job)
 
+    async def wake_readers() -> None:
+        """Blocks a reader on each node, so that old and new ones wait at the same leader."""
+        async with AsyncExitStack() as stack:
+            urls = [node.redis_url for node in cluster.nodes.values()]
+            links = [await stack.enter_async_context(Redis.from_url(u, protocol=2)) for u in urls]
+            reads = asyncio.gather(
+                *(one.xreadgroup("idle", "one", {"redis-wake": ">"}, 1, block=0) for one in links)
+            )
+            for link in links:
+                while not (await link.info("clients"))["blocked_clients"]:
+                    assert not reads.done(), reads.result()
+            added = [await link.xadd("redis-wake", {"job": 0}) for link in links]
+            assert {entry_id for ((_, ((entry_id, _),)),) in await reads} == set(added)
+
+    await client.admin.create_topic("redis-wake")
+    await client.admin.create_subscription("redis-wake", "idle", kind="queue")
     await client.admin.create_topic("redis-in")
     await client.admin.create_subscription("redis-in", "workers", kind="queue")
     await client.admin.create_subscription("redis-in", "audit", kind="stream")
     assert await work(1) == [1]
     yield
     assert await work(2) == [1]
+    await wake_readers()
     yield
     assert await work(3) == [2]

@@ -4,40 +4,22 @@ from __future__ import annotations
 
 import io
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
-from node.protocols.redis import entry_adding, entry_changes, entry_following, entry_reading
+from node.protocols.redis import entry_adding
 from node.protocols.redis.handlers import CommandError, Encoded, EncodedParts, NullArray, Pairs
+from node.protocols.redis.table import COMMANDS
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2
 from tests.simulation.cluster import SimCluster
 
 
-async def _no_groups(*_arguments: object) -> list[object]:
-    return []
-
-
-_HANDLERS = {
-    "XADD": entry_adding.xadd,
-    "XLEN": entry_reading.xlen,
-    "XRANGE": entry_reading.xrange,
-    "XREVRANGE": entry_reading.xrevrange,
-    "XINFO": partial(entry_reading.xinfo_stream, full_groups=_no_groups),
-    "XREAD": entry_following.xread,
-    **{
-        name.upper(): getattr(entry_changes, name)
-        for name in ("xtrim", "xdel", "xdelex", "xsetid", "xcfgset", "xidmprecord")
-    },
-}
-
-
 class Caller:
     """Implements `handlers.Session`. A key is a topic's name, and `#` precedes a partition."""
 
-    may_block = True
+    may_block, has_room = True, False
 
     def __init__(self, cluster: SimCluster, node_id: int = 1) -> None:
         self.api = cluster.nodes[node_id].services.api
@@ -51,7 +33,10 @@ class Caller:
         return topic, int(partition or 0)
 
     async def await_room(self) -> None:
-        pass
+        self.has_room = True
+
+    async def release_room(self) -> None:
+        self.has_room = False
 
     async def create_stream(self, key: bytes) -> None:
         with suppress(RequestRefused):
@@ -61,8 +46,11 @@ class Caller:
     async def __call__(self, line: str, *more: bytes) -> Any:
         """Returns the reply as plain values, and an error as its text. Raises RequestRefused."""
         name, *words = line.split()
+        args, command = [*map(str.encode, words), *more], COMMANDS[name.upper().encode()]
         try:
-            return plain(await _HANDLERS[name.upper()](self, [*map(str.encode, words), *more]))
+            return plain(
+                await command.subcommands.get(args[0].lower(), command).handler(self, args)
+            )
         except CommandError as error:
             return str(error)
 
@@ -110,6 +98,8 @@ def _decoded(data: io.BytesIO) -> Any:
     kind, line = data.read(1), data.readline()[:-2]
     if kind == b"*":
         return [_decoded(data) for _ in range(int(line))]
+    if kind == b":":
+        return int(line)
     return data.read(int(line) + 2)[:-2] if kind == b"$" else line
 
 

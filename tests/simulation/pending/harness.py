@@ -1,28 +1,11 @@
-"""Adds the commands for consumer groups to the caller of tests/simulation/entries."""
+"""Adds helpers for consumer groups to the caller of tests/simulation/entries."""
 
 from __future__ import annotations
 
-from typing import Any
-
-from node.protocols.redis.entry_reading import xinfo_stream
-from node.protocols.redis.group_commands import HANDLERS, full_groups
-from node.protocols.redis.handlers import CommandError
-from tests.simulation.entries.harness import Caller, plain
+from tests.simulation.entries.harness import Caller
 
 
 class Member(Caller):
-    async def __call__(self, line: str, *more: bytes) -> Any:
-        name, *words = line.split()
-        name, args = name.lower(), [*map(str.encode, words), *more]
-        try:
-            if (name, words[0].lower()) == ("xinfo", "stream"):
-                return plain(await xinfo_stream(self, args, full_groups))
-            if handler := HANDLERS.get(name) or HANDLERS.get(f"{name}|{words[0].lower()}"):
-                return plain(await handler(self, args))
-        except CommandError as error:
-            return str(error)
-        return await super().__call__(line, *more)
-
     async def fill(self, count: int, first: int = 1) -> None:
         """Adds the entries `1-0`, `2-0` and so on to the stream `s`."""
         await self.pipeline([f"XADD s {n} value {n}" for n in range(first, first + count)])

@@ -8,7 +8,7 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.model import CommittedOffset, MemberClaim
 from node.protocols.amqp import methods
 from node.protocols.redis.entry_adding import add_atomically
-from node.protocols.redis.group_commands import prepare_xack
+from node.protocols.redis.group_settling import prepare_xacks
 from quorumq import RecordOptions
 from tests.integration.backups import pull, values
 from tests.simulation.amqp.harness import simulate
@@ -107,15 +107,13 @@ def test_operators_see_and_release_pending_entries():
 
 def test_a_transaction_acknowledges_and_adds_or_does_neither():
     async def scenario(scene):
-        redis, taken = await made_elsewhere(scene), {}
+        redis = await made_elsewhere(scene)
         await redis.fill(3)
         await redis.read("a")
         await redis("XADD out 1 value first")
-        prepared = [
-            await prepare_xack(redis, arguments(f"XACK s g 1 {n} 9"), taken) for n in (1, 2)
-        ]
-        assert [count for count, _ in prepared] == [1, 1]
-        adds, acks = [arguments("XADD out * value done")], [request for _, (request,) in prepared]
+        counts, acks = await prepare_xacks(redis, [arguments(f"XACK s g 1 {n} 9") for n in (1, 2)])
+        assert (counts, len(acks)) == ([1, 1], 1)
+        adds = [arguments("XADD out * value done")]
         await add_atomically(redis, adds, acks)
         with pytest.raises(RequestRefused, match="TRANSACTION_ABORTED"):
             await add_atomically(redis, adds, acks)

@@ -1,10 +1,13 @@
 """Checks that large commands work, and that they leave the event loop to other clients."""
 
+import asyncio
 from hashlib import blake2b
 
 import pytest
 
+from node.base.rpc.call import HOLD_S
 from node.base.work.steps import completed
+from node.delivery.redis_groups import proposer
 from node.partition.redis_streams.ids import pack_runs
 from node.protocols.redis.entry_fields import fitting_record
 from node.protocols.redis.entry_options import parse_xadd
@@ -12,6 +15,7 @@ from node.protocols.redis.entry_replies import entry_replies
 from node.protocols.redis.handlers import OPTIONS_MAX
 from node.protocols.redis.parser import CommandParser
 from node.protocols.redis.replies import encoding
+from node.store.metadata.partition_router import propose
 from node.v1.entries_pb2 import EntryPage
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.integration.backups import values
@@ -108,5 +112,52 @@ def test_a_transaction_acknowledges_thousands_of_scattered_entries():
         await client.call("XTRIM", "s", "MINID", ids[2_000], "DELREF")
         pending = await client.call("XPENDING", "s", "g", "-", "+", count)
         assert [row[0] for row in pending] == [ids[5], *ids[2_001::4]]
+
+    simulate(scenario, nodes=1)
+
+
+def test_large_entries_and_replies_wait_for_a_reservation():
+    async def scenario(cluster):
+        client, server = cluster.connect(), cluster.nodes[1].redis
+        async with await ClusterBackend(cluster).connect() as native:
+            await native.admin.create_topic("s", record_bytes_max=4 << 20, batch_bytes_max=4 << 20)
+        large, medium = [b"1-0", [b"value", bytes(3 << 20)]], [b"2-0", [b"value", bytes(300_000)]]
+        await client.pipeline(*(["XADD", "s", one[0], *one[1]] for one in (large, medium)))
+        await client.pipeline(*(["XGROUP", "CREATE", "s", name, 0] for name in "gh"))
+        expected = {
+            "XRANGE s 1 1": [large],
+            "XRANGE s 2 2": [medium],
+            "XREAD COUNT 2 BLOCK 0 STREAMS s 0": [[b"s", [large, medium]]],
+            "XREADGROUP GROUP g a COUNT 2 STREAMS s >": [[b"s", [large, medium]]],
+            "XCLAIM s h a 0 2 FORCE": [medium],
+        }
+        reserved, user = server.budget.inflations.reserved, next(iter(server.connections)).account
+        async with reserved(user), reserved(user):
+            replies = [cluster.connect().send(*line.split()) for line in expected]
+            replies.append(cluster.connect().send("XADD", "s", 3, *large[1]))
+            (gone := cluster.connect()).send("XREAD", "BLOCK", 0, "STREAMS", "s", 0)
+            await asyncio.sleep(20)
+            gone.close()
+            assert await client.call("XLEN", "s") == 2
+            assert not any(reply.done() for reply in replies)
+        assert await asyncio.gather(*replies) == [*expected.values(), b"3-0"]
+        async with asyncio.timeout(1), reserved(user), reserved(user):
+            pass
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_command_in_many_steps_may_outlast_the_deadline_of_one(monkeypatch):
+    async def slow_propose(*arguments):
+        await asyncio.sleep(2)
+        return await propose(*arguments)
+
+    monkeypatch.setattr(proposer, "propose", slow_propose)
+    monkeypatch.setattr(proposer, "STEP_ENTRIES_MAX", 1)
+
+    async def scenario(cluster):
+        client = cluster.connect()
+        await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+        assert await client.call("XACK", "s", "g", *range(int(HOLD_S))) == 0
 
     simulate(scenario, nodes=1)

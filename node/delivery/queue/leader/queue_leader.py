@@ -85,7 +85,7 @@ class QueueLeader:
         isolation = SuspectIsolation(queue, consumers)
         scheduler = LeaseScheduler(queue, reader, settings(), isolation, consumers.is_owner)
         self.scheduler = scheduler
-        self.supply = SupplyReporter(consumers)
+        self.supply = SupplyReporter(context, consumers)
         self.activity = ActivityMeter(context)
         self.lease_expiry = LeaseExpiry(queue)
         self.dead_letters = DeadLetterProgress(context, scheduler)

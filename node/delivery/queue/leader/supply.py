@@ -1,21 +1,35 @@
-"""Reports a queue's grantable records to the nodes that serve its consumers."""
+"""Reports a queue's grantable records to the nodes that serve its consumers, and to the calls
+that wait at its leader."""
 
 from __future__ import annotations
 
 import asyncio
+from bisect import insort
 from collections.abc import Callable
-from contextlib import suppress
+from math import inf
+from typing import NamedTuple
 
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.leader.context import QueueContext
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.consumers import Supply
 from node.v1 import consume_pb2 as pb
 
 # Records wait this long for the credit of a higher-priority consumer, whose node may be cut off.
 PRIORITY_WAIT_MS = 500
+_CLAIM_S = 0.05  # Records that a woken caller has not taken by then are offered to the next.
 
 SupplyWatcher = Callable[[pb.SupplyReport | RequestRefused], None]
+# Returns how many records a caller may find, and in how many seconds time alone will change that.
+CountRecords = Callable[[], tuple[int, float]]
+
+
+class _Wait(NamedTuple):
+    since_ms: int
+    records: int
+    count_records: CountRecords
+    woken: asyncio.Future[None]
 
 
 class SupplyReporter:
@@ -26,7 +40,8 @@ class SupplyReporter:
     leader ends.
     """
 
-    def __init__(self, consumers: ConsumerTable) -> None:
+    def __init__(self, context: QueueContext, consumers: ConsumerTable) -> None:
+        self._queue, self._store, _, self._wake = context
         self.current = Supply(is_partial=True)
         self.watchers: dict[SupplyWatcher, None] = {}
         self.pulls: set[AttachedConsumer] = set()  # being served now
@@ -36,6 +51,11 @@ class SupplyReporter:
         self._granted_at_report = self._granted_at_tick = 0
         self._stalled_ms = 0
         self._updated = asyncio.Event()
+        self._waits: list[_Wait] = []  # sorted by `since_ms`
+        # Woken callers are expected to raise the queue's `delivered_records` to this, by then.
+        self._claimed_up_to, self._claimed_until = 0, 0.0
+        self._timer: asyncio.Handle | None = None
+        self._is_review_due = self._has_ended = False
 
     @property
     def is_taken(self) -> bool:
@@ -51,22 +71,64 @@ class SupplyReporter:
         self._updated.clear()
         await self._updated.wait()
 
-    async def wait_for_records(self, timeout_s: float, wake: Callable[[], None]) -> None:
-        """Returns when there is supply for any session, the leader ends or the timeout passes."""
-        found = asyncio.Event()
+    async def wait_for_records(
+        self,
+        timeout_s: float,
+        count_records: CountRecords | None = None,
+        *,
+        since_ms: int = 0,
+        records: int = 0,
+    ) -> bool:
+        """Returns True when there are records or the leader ends, and False after the timeout.
 
-        def watcher(report: pb.SupplyReport | RequestRefused) -> None:
-            if isinstance(report, RequestRefused) or (report.records and not report.session_id):
-                found.set()
-
-        self.watch(watcher)
-        wake()
+        A caller that states how many `records` it will take is woken only if those that have waited
+        longer leave some. Nothing is leased to it, so it takes no record along if it leaves.
+        """
+        woken = asyncio.get_running_loop().create_future()
+        wait = _Wait(since_ms, records, count_records or self._count_reported, woken)
+        if not self._waits:
+            self._store.listeners.append(self._review_soon)
+            self._wake()
+        insort(self._waits, wait, key=lambda one: one.since_ms)
+        self.watch(self._review_soon)
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await found.wait()
+            async with asyncio.timeout(timeout_s):
+                await woken
+            return True
+        except TimeoutError:
+            return False
         finally:
-            self.watchers.pop(watcher, None)
+            self._waits.remove(wait)
+            if not self._waits:
+                self._store.listeners.remove(self._review_soon)
+                self.watchers.pop(self._review_soon, None)
+
+    def _count_reported(self) -> tuple[int, float]:
+        return 0 if self._report.session_id else self._report.records, inf
+
+    def _review_soon(self, _report: object = None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._is_review_due:
+            self._is_review_due = True
+            asyncio.get_running_loop().call_soon(self._review)
+
+    def _review(self) -> None:
+        loop, delivered = asyncio.get_running_loop(), self._queue.delivered_records
+        self._is_review_due, now, again_s = False, loop.time(), inf
+        claimed = max(0, self._claimed_up_to - delivered) if now < self._claimed_until else 0
+        for wait in [one for one in self._waits if not one.woken.done()]:
+            available, change_s = wait.count_records()
+            left = max(0, available - claimed) if wait.records else available
+            if left or self._has_ended:
+                wait.woken.set_result(None)
+                if wait.records:
+                    claimed, self._claimed_until = claimed + min(left, wait.records), now + _CLAIM_S
+            else:
+                again_s = min(again_s, change_s, self._claimed_until - now if claimed else inf)
+        self._claimed_up_to = delivered + claimed
+        if again_s < inf:
+            self._timer = loop.call_later(max(0.001, again_s), self._review_soon)
 
     def update(self, supply: Supply, suspects: int) -> None:
         """Takes the supply and the ready suspects that are left after the grants of a turn."""
@@ -102,6 +164,7 @@ class SupplyReporter:
         return self._stalled_ms >= PRIORITY_WAIT_MS
 
     def end(self, refusal: RequestRefused) -> None:
+        self._has_ended = True
         self._updated.set()
         while self.watchers:
             self.watchers.popitem()[0](refusal)
