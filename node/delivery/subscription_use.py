@@ -27,12 +27,8 @@ class SubscriptionUseProbe:
     def __init__(self, router: PartitionRouter, dispatchers: DispatcherRegistry) -> None:
         self._router = router
         self._dispatchers = dispatchers
-        self._one = router.offer(
-            "subscription.use", pb.SubscriptionUseRequest, pb.SubscriptionUse, self._one_here
-        )
-        self._many = router.offer(
-            "subscription.uses", pb.SubscriptionUsesRequest, pb.SubscriptionUses, self._many_here
-        )
+        self._one = router.offer("subscription.use", self._one_here)
+        self._many = router.offer("subscription.uses", self._many_here)
 
     async def digests(
         self, topic: Topic, rows: Sequence[Subscription], deadline: Deadline

@@ -35,8 +35,6 @@ class DeadLetterSummaries:
         self._access = access
         self._scan = router.offer(
             "dead_letters.summary",
-            own.ScanRequest,
-            own.ScanResponse,
             partial(_scan, router.catalog),
         )
 

@@ -35,22 +35,14 @@ class PartitionViews:
     def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
         self._cluster = cluster
         self._router = router
-        self.describe = router.offer(
-            "partition.describe", pb.DescribeTopicRequest, pb.PartitionDescription, self._describe
-        )
-        self.record = router.offer(
-            "partition.record", pb.GetRecordRequest, pb.GetRecordResponse, self._record
-        )
+        self.describe = router.offer("partition.describe", self._describe)
+        self.record = router.offer("partition.record", self._record)
         self.producers = router.offer(
             "partition.producers",
-            pb.ListProducersRequest,
-            pb.ListProducersResponse,
             self._producers,
         )
         self.delete = router.offer(
             "partition.delete_records",
-            pb.DeleteRecordsRequest,
-            pb.DeleteRecordsResponse,
             self._delete,
             changes=True,
         )

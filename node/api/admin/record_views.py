@@ -18,14 +18,10 @@ class RecordViews:
         self._find = find
         self.cancel = router.offer(
             "queue.cancel",
-            pb.CancelRecordsRequest,
-            pb.CancelRecordsResponse,
             self._cancel,
             changes=True,
         )
-        self.browse = router.offer(
-            "queue.browse", pb.BrowseRecordsRequest, pb.BrowseRecordsResponse, self._browse
-        )
+        self.browse = router.offer("queue.browse", self._browse)
 
     async def _browse(
         self, local: LocalReplica, request: pb.BrowseRecordsRequest

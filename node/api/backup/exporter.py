@@ -81,18 +81,10 @@ class BackupExporter:
         self._router = router
         self._access = access
         self._captures = Captures(cluster, tasks)
-        self.capture_partition = self._routed(
-            "capture", pb.CapturePartitionRequest, pb.CapturePartitionResponse, self._capture
-        )
-        self.export_state = self._routed(
-            "state", pb.ExportStateRequest, pb.ExportStateResponse, self._state
-        )
-        self.export_records = self._routed(
-            "records", pb.ExportRecordsRequest, pb.ExportRecordsResponse, self._records
-        )
-        self.inspect_partition = self._routed(
-            "inspect", pb.InspectPartitionRequest, pb.InspectPartitionResponse, self._inspect
-        )
+        self.capture_partition = self._routed("capture", self._capture)
+        self.export_state = self._routed("state", self._state)
+        self.export_records = self._routed("records", self._records)
+        self.inspect_partition = self._routed("inspect", self._inspect)
 
     async def export_catalog(
         self, request: pb.ExportCatalogRequest, call: Call
@@ -145,11 +137,9 @@ class BackupExporter:
     def _routed(
         self,
         name: str,
-        request_type: type[P],
-        response_type: type[N],
         run: Callable[[LocalReplica, P], Awaitable[N]],
     ) -> Callable[[P, Call], Awaitable[N]]:
-        operation = self._router.offer(f"backup.{name}", request_type, response_type, run)
+        operation = self._router.offer(f"backup.{name}", run)
 
         async def ask(request: P, call: Call) -> N:
             deadline = Deadline.of(call)

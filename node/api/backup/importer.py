@@ -62,8 +62,6 @@ class BackupImporter:
         self._disk = disk
         self._import = router.offer(
             "backup.import",
-            pb.ImportPartitionRequest,
-            pb.ImportPartitionResponse,
             self._import_here,
             changes=True,
         )

@@ -121,15 +121,11 @@ class Redriver:
         # A leader that predates selections lacks the second name, so the operation waits and
         # reports why.
         self.step, self.selective_step = (
-            router.offer(
-                name, pb.RedriveStepRequest, pb.RedriveStepResponse, self._step_here, changes=True
-            )
+            router.offer(name, self._step_here, changes=True)
             for name in ("redrive.step", "redrive.selective_step")
         )
         self._return = router.offer(
             "redrive.return",
-            pb.DeadLettersRequest,
-            pb.DeadLettersResponse,
             self._store_here,
             changes=True,
         )

@@ -43,8 +43,6 @@ class LetterStore:
         self._disk = disk
         self._operation = router.offer(
             "queue.dead_letters",
-            pb.DeadLettersRequest,
-            pb.DeadLettersResponse,
             self._store_here,
             changes=True,
         )

@@ -51,13 +51,9 @@ class GroupOffsets:
         self._router = router
         self._access = access
         self._catalog = access.catalog
-        self._read = router.offer(
-            "group.read_offset", GroupOffsetRequest, GroupOffset, _read_here, relays=True
-        )
+        self._read = router.offer("group.read_offset", _read_here, relays=True)
         self._write = router.offer(
             "group.write_offset",
-            GroupOffsetRequest,
-            GroupOffset,
             self._write_here,
             changes=True,
             relays=True,

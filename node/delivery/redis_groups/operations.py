@@ -57,13 +57,13 @@ class GroupOperations:
         # The times of empty reads, by consumer, which the log does not have.
         self._seen_at_ms: WeakKeyDictionary[QueueLeader, dict[bytes, int]] = WeakKeyDictionary()
         offer = router.offer
-        self.step = offer("pending.step", pb.StepRequest, pb.StepResponse, self._step, changes=True)
-        self.bodies = offer("pending.bodies", pb.EntryColumns, pb.EntryBodies, self._bodies)
-        self.wait = offer("pending.wait", pb.GroupWaitRequest, pb.GroupWaitResponse, self._wait)
-        self.query = offer("pending.query", pb.PendingQuery, pb.PendingPage, self._query)
-        self.info = offer("pending.info", pb.GroupInfoRequest, pb.GroupInfoResponse, self._info)
-        self.locate = offer("pending.locate", pb.GroupStep, pb.GroupStep, self._locate)
-        self.connected = offer("pending.connected", pb.ConnectedConsumers, Empty, self._connected)
+        self.step = offer("pending.step", self._step, changes=True)
+        self.bodies = offer("pending.bodies", self._bodies)
+        self.wait = offer("pending.wait", self._wait)
+        self.query = offer("pending.query", self._query)
+        self.info = offer("pending.info", self._info)
+        self.locate = offer("pending.locate", self._locate)
+        self.connected = offer("pending.connected", self._connected)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)

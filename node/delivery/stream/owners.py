@@ -46,27 +46,19 @@ class PartitionOwners:
         self._silent_ms: dict[tuple[object, ...], int] = {}
         self._groups: dict[tuple[int, int, str], ConsumerGroup] = {}  # group, term, subscription
         self._kicked: dict[tuple[int, str], str] = {}  # messages by group and session id
-        self.share = router.offer(
-            "partition.share", own.ShareRequest, own.ShareResponse, self._share, relays=True
-        )
+        self.share = router.offer("partition.share", self._share, relays=True)
         self.take = router.offer(
             "partition.take",
-            own.TakePartitionRequest,
-            own.TakePartitionResponse,
             self._take,
             relays=True,
         )
         self.give_back = router.offer(
             "partition.give_back",
-            own.GiveBackPartitionRequest,
-            own.GiveBackPartitionResponse,
             self._give_back,
             relays=True,
         )
         self.keep = router.offer(
             "partition.keep",
-            own.KeepPartitionsRequest,
-            own.KeepPartitionsResponse,
             self._keep,
             relays=True,
         )

@@ -44,22 +44,14 @@ class ConsumerViews:
         self._groups = groups
         self._find = find
         self._owners = owners
-        self.leases = router.offer(
-            "queue.leases", pb.ListLeasesRequest, pb.ListLeasesResponse, self._leases
-        )
+        self.leases = router.offer("queue.leases", self._leases)
         self.release = router.offer(
             "queue.release",
-            pb.ReleaseLeasesRequest,
-            pb.ReleaseLeasesResponse,
             self._release,
             changes=True,
         )
-        self.sessions = router.offer(
-            "queue.sessions", pb.ListSessionsRequest, pb.ListSessionsResponse, self._sessions
-        )
-        self.kick = router.offer(
-            "queue.kick", own.KickRequest, pb.KickSessionResponse, self._kick, changes=True
-        )
+        self.sessions = router.offer("queue.sessions", self._sessions)
+        self.kick = router.offer("queue.kick", self._kick, changes=True)
 
     async def _leases(
         self, local: LocalReplica, request: pb.ListLeasesRequest

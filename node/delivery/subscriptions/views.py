@@ -38,29 +38,16 @@ class SubscriptionViews:
     def __init__(self, router: PartitionRouter, find: FindQueue) -> None:
         self._router = router
         self._find = find
-        answer = pb.SubscriptionPartition
-        self.begin = router.offer(
-            "subscription.begin", pb.CreateSubscriptionRequest, answer, self._begin, changes=True
-        )
-        self.describe = router.offer(
-            "subscription.describe", pb.DescribeSubscriptionRequest, answer, self._describe
-        )
-        self._exclusive = router.offer(
-            "queue.exclusive", pb.DescribeSubscriptionRequest, OpenConsumer, self._exclusive_here
-        )
-        self.forget = router.offer(
-            "subscription.forget", pb.DeleteSubscriptionRequest, answer, _forget, changes=True
-        )
+        self.begin = router.offer("subscription.begin", self._begin, changes=True)
+        self.describe = router.offer("subscription.describe", self._describe)
+        self._exclusive = router.offer("queue.exclusive", self._exclusive_here)
+        self.forget = router.offer("subscription.forget", _forget, changes=True)
         self.seek = router.offer(
             "subscription.seek",
-            pb.SeekRequest,
-            messaging.PartitionPosition,
             self._seek,
             changes=True,
         )
-        self.purge = router.offer(
-            "subscription.purge", pb.PurgeRequest, pb.PurgeResponse, self._purge, changes=True
-        )
+        self.purge = router.offer("subscription.purge", self._purge, changes=True)
 
     async def _begin(
         self, local: LocalReplica, request: pb.CreateSubscriptionRequest

@@ -52,9 +52,7 @@ class GrowthDriver:
         self._access = access
         self._subscriptions = subscriptions
         self._woken = asyncio.Event()
-        self._fence = router.offer(
-            "partition.fence", own.FenceRequest, own.FenceResponse, self._fence_here, relays=True
-        )
+        self._fence = router.offer("partition.fence", self._fence_here, relays=True)
         router.watch_catalog(self._wake)
         tasks.start(while_leading(cluster.machine, self._finish_all), name="growth")
 

@@ -38,8 +38,6 @@ class GrowthOrder:
         self._blockers: dict[_Key, int] = {}  # a partition that was behind at the last inquiry
         self._boundary = router.offer(
             "subscription.boundary",
-            own.BoundaryRequest,
-            own.BoundaryResponse,
             _boundary_here,
             relays=True,
         )

@@ -37,9 +37,7 @@ class AddedSubscriptions:
         self._elected: dict[int, None] = {}  # the groups to look at
         self._hidden: dict[int, int] = {}  # the topics of groups that are being restored
         self._woken = asyncio.Event()
-        self._open = router.offer(
-            "partition.open_added", own.OpenAddedRequest, own.OpenAddedResponse, self._open_here
-        )
+        self._open = router.offer("partition.open_added", self._open_here)
         router.watch_leaders(self._leader_changed)
         router.watch_catalog(self._catalog_changed)
         tasks.start(self._watch(), name="added subscriptions")

@@ -33,8 +33,6 @@ class ProducerService:
         self._counters = counters
         self._open = router.offer(
             "partition.open_producer",
-            pb.ProducerIdentity,
-            pb.ProducerPartition,
             _open_in_partition,
             changes=True,
         )

@@ -23,9 +23,7 @@ class NewestRecords:
 
     def __init__(self, router: PartitionRouter) -> None:
         self._router = router
-        self._find = router.offer(
-            "partition.newest_created", admin.OffsetQuery, admin.OffsetResult, _find_here
-        )
+        self._find = router.offer("partition.newest_created", _find_here)
 
     async def newest_created(
         self, request: admin.GetRecordRequest, call: Call

@@ -38,8 +38,6 @@ class Offsets:
         self._router = router
         self._find = router.offer(
             "partition.find_offsets",
-            admin.ListOffsetsRequest,
-            admin.ListOffsetsResponse,
             self._find_here,
         )
         # By group and time: all records below this offset were created earlier. That stays true, so

@@ -36,16 +36,12 @@ class PositionService:
         # These serve one partition, and identify the subscription only by its id.
         self._commit = router.offer(
             "partition.commit_positions",
-            pb.CommitRequest,
-            pb.CommitResponse,
             _commit_here,
             changes=True,
             relays=True,
         )
         self._get = router.offer(
             "partition.get_position",
-            pb.GetPositionsRequest,
-            pb.PartitionPosition,
             _get_here,
             relays=True,
         )

@@ -92,13 +92,9 @@ class EntryService:
     ) -> None:
         self._router = router
         self._random = random
-        self._change = router.offer(
-            "entries.change", pb.ChangeEntriesRequest, pb.EntryResult, leader.change, changes=True
-        )
-        self._read = router.offer("entries.read", pb.ReadEntriesRequest, pb.EntryPage, leader.read)
-        self._describe = router.offer(
-            "entries.describe", pb.DescribeEntriesRequest, pb.EntriesDescription, leader.describe
-        )
+        self._change = router.offer("entries.change", leader.change, changes=True)
+        self._read = router.offer("entries.read", leader.read)
+        self._describe = router.offer("entries.describe", leader.describe)
         self._first_writer = 0  # It is drawn on first use, and identifies this process.
         self._numbers = itertools.count(1)
         self._lanes = Coalescer(tasks, "entries", self._store_next, self._abandon)  # by group

@@ -48,8 +48,6 @@ class Coordinators:
         self._random = random
         self._operation = router.offer(
             "transaction.coordinate",
-            own.CoordinatorCommand,
-            own.CoordinatorReply,
             self._serve,
             changes=True,
             relays=True,

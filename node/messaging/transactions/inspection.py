@@ -39,9 +39,7 @@ class TransactionInspector:
     def __init__(self, router: PartitionRouter, coordinators: Coordinators) -> None:
         self._router = router
         self._coordinators = coordinators
-        self._find = router.offer(
-            "transaction.find", own.FindRowsRequest, own.FindRowsResponse, self._find_here
-        )
+        self._find = router.offer("transaction.find", self._find_here)
 
     async def find(
         self, query: own.FindRowsRequest, deadline: Deadline

@@ -34,13 +34,9 @@ class Participants:
 
     def __init__(self, router: PartitionRouter) -> None:
         self._router = router
-        self._stage = router.offer(
-            "transaction.stage", commands.StageInputs, Empty, self._stage_here, changes=True
-        )
+        self._stage = router.offer("transaction.stage", self._stage_here, changes=True)
         self._end = router.offer(
             "transaction.end",
-            commands.EndTransaction,
-            own.EndParticipantResponse,
             self._end_here,
             changes=True,
             relays=True,

@@ -14,8 +14,8 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, lru_cache
-from typing import Any, Generic
+from functools import cache, lru_cache, partial
+from typing import Any, Generic, get_type_hints
 
 from cluster import features
 from cluster.api import (
@@ -289,14 +289,17 @@ class PartitionRouter:
     def offer(
         self,
         path: str,
-        request: type[M],
-        response: type[N],
         run: Callable[[LocalReplica, M], Awaitable[N]],
         *,
         changes: bool = False,
         relays: bool = False,
     ) -> PartitionOperation[M, N]:
-        """Registers an operation on this node, and returns the handle to pass to `ask`."""
+        """Registers an operation on this node, and returns the handle to pass to `ask`.
+
+        The annotations of `run` determine the messages that nodes exchange for it.
+        """
+        function = run.func if isinstance(run, partial) else run
+        request, response = _message_types(getattr(function, "__func__", function))
         operation = PartitionOperation(
             method(path, Kind.UNARY, request, response), run, changes, relays
         )
@@ -542,6 +545,13 @@ def growth_unfinished(topic: Topic) -> RequestRefused:
 
 def topic_deleted() -> RequestRefused:
     return RequestRefused("TOPIC_NOT_FOUND", "the topic was deleted meanwhile")
+
+
+@cache
+def _message_types(function: Callable[..., Any]) -> tuple[Any, Any]:
+    """Returns the types of a function's last parameter and of its result."""
+    *_, request, response = get_type_hints(function).values()
+    return request, response
 
 
 @cache

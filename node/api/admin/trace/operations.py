@@ -42,19 +42,13 @@ class TraceOperations:
     ) -> None:
         self.router = router
         self.sessions = consumers.sessions
-        self.search = router.offer("trace.search", own.ScanRequest, own.ScanResponse, search)
-        self.letter = router.offer(
-            "trace.letter", own.LinkRequest, own.LinkResponse, partial(self._link, find_letter)
-        )
-        self.copy = router.offer(
-            "trace.copy", own.LinkRequest, own.LinkResponse, partial(self._link, find_copy)
-        )
+        self.search = router.offer("trace.search", search)
+        self.letter = router.offer("trace.letter", partial(self._link, find_letter))
+        self.copy = router.offer("trace.copy", partial(self._link, find_copy))
         self._find_queue = find_queue
         self._wall_ms = wall_ms
         self._link_searches = asyncio.Semaphore(_LINK_SEARCHES_MAX)
-        self._inspect = router.offer(
-            "trace.inspect", own.InspectRequest, own.InspectResponse, self._inspect_as_leader
-        )
+        self._inspect = router.offer("trace.inspect", self._inspect_as_leader)
 
     async def inspect(
         self, group_id: int, request: own.InspectRequest, deadline: Deadline

@@ -28,9 +28,7 @@ class HeartbeatRelay:
         self._router = router
         self._dispatchers = dispatchers
         self._pending = Coalescer(tasks, "heartbeats", self._send_all)
-        self._operation = router.offer(
-            "queue.heartbeats", pb.Heartbeats, pb.ConsumerAlive, self._record, relays=True
-        )
+        self._operation = router.offer("queue.heartbeats", self._record, relays=True)
 
     def send(self, group_id: int, subscription_id: str, session_id: str) -> None:
         self._pending[group_id, subscription_id].append(session_id)

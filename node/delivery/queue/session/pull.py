@@ -111,31 +111,23 @@ class PullService:
         self._dispatchers = dispatchers
         self._look = router.offer(
             "queue.pull_look",
-            own.PullLookRequest,
-            own.PullLookResponse,
             self._look_here,
             relays=True,
         )
         # It is a separate operation, so that releases without session timeouts reject it.
         self._renew = router.offer(
             "queue.pull_renew",
-            own.PullLookRequest,
-            own.PullLookResponse,
             self._renew_here,
             relays=True,
         )
         self._pull = router.offer(
             "queue.pull",
-            own.PullPartitionRequest,
-            own.PullPartitionResponse,
             self._pull_here,
             changes=True,
             relays=True,
         )
         self._abandon = router.offer(
             "queue.pull_abandon",
-            own.CloseSessionRequest,
-            own.CloseSessionResponse,
             self._abandon_here,
             changes=True,
             relays=True,

@@ -96,16 +96,12 @@ class SettlementForwarder:
         self._dispatchers = dispatchers
         self._settle = router.offer(
             "queue.settle",
-            own.SettleRequest,
-            own.SettleResponse,
             self._settle_here,
             changes=True,
             relays=True,
         )
         self._close = router.offer(
             "queue.close_session",
-            own.CloseSessionRequest,
-            own.CloseSessionResponse,
             self._close_here,
             changes=True,
             relays=True,

@@ -57,13 +57,11 @@ class QueueViews:
         self._dispatchers = dispatchers
         self._declarations = declarations
         self._deletions = KeyedTasks(tasks, "delete queue")
-        self.count = router.offer("queue.count", CountQueueRequest, pb.QueueInfo, self._count)
-        self.claim = router.offer("queue.claim", CountQueueRequest, pb.QueueInfo, self._claim)
-        self.release = router.offer("queue.unclaim", CountQueueRequest, pb.QueueInfo, self._release)
-        self.finish = router.offer("queue.finish", CountQueueRequest, pb.QueueInfo, self._finish)
-        self.purge = router.offer(
-            "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
-        )
+        self.count = router.offer("queue.count", self._count)
+        self.claim = router.offer("queue.claim", self._claim)
+        self.release = router.offer("queue.unclaim", self._release)
+        self.finish = router.offer("queue.finish", self._finish)
+        self.purge = router.offer("queue.purge", self._purge, changes=True)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         """Returns the queue's leader once its counts are current. Raises RequestRefused."""
