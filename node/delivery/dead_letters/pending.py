@@ -17,7 +17,7 @@ _UNION_BITS_MAX = 200_000  # Offsets times queues. Statistics count every partit
 
 
 class PendingLetters:
-    """Tells which records of a partition have neither been redriven nor settled.
+    """Determines which records of a partition have neither been redriven nor settled.
 
     The queue that is named by `subscription` decides what is settled. The default is the topic's
     named queues, or else its queue subscriptions that have no filter. A record is pending while one

@@ -1,4 +1,4 @@
-"""Tells the dead letters in a partition from the records that only look like one."""
+"""Distinguishes the dead letters in a partition from records that only look like one."""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ class _Destination(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Found:
+class _Selection:
     """Holds the offsets that a step moves, by destination, and where the next step starts."""
 
     next_offset: int
@@ -189,12 +189,10 @@ class Redriver:
         operation: int,
         to: _Destination,
         offsets: Sequence[int],
-        found: _Found,
+        found: _Selection,
     ) -> Redriven:
-        """Returns when the records have arrived, or `found` holds the reason refused they stay."""
-        bits = 0
-        for offset in offsets:
-            bits |= 1 << (offset - offsets[0])
+        """Returns when the records have arrived, or `found` holds the reason why they stay."""
+        bits = sum(1 << (offset - offsets[0]) for offset in offsets)
         state = await self._redrive(local, Redrive(UNSTAMPED, operation, offsets[0], bits, *to))
         if local.store.machine.redrives.departing is None:
             return state  # deleted
@@ -270,7 +268,7 @@ class Redriver:
         position: int,
         end: int,
         count_max: int,
-    ) -> _Found:
+    ) -> _Selection:
         """Selects up to `count_max` letters. Raises CorruptRow, CorruptEntry or RequestRefused."""
         catalog = self._router.catalog
         if (topic := catalog.topic(local.topic)) is None:
@@ -278,7 +276,7 @@ class Redriver:
         pending = PendingLetters(catalog, local, wanted.subscription, with_settled=wanted.discard)
         recognizer = LetterRecognizer(catalog, topic, local)
         selected = selected_offsets(wanted, local.partition)
-        found = _Found(_next_candidate(local, selected, pending.next_candidate(position), end))
+        found = _Selection(_next_candidate(local, selected, pending.next_candidate(position), end))
         scan_end = found.next_offset + _SCANNED_MAX
         queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
         while found.next_offset < min(end, scan_end):

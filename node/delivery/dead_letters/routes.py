@@ -20,7 +20,7 @@ _QUEUE_US = 2  # to examine a destination
 
 
 class ReceivingQueue(Protocol):
-    """Is a destination of a route. A queue in a node's memory has no `topic_id`."""
+    """Describes a destination of a route. A queue in a node's memory has no `topic_id`."""
 
     @property
     def name(self) -> str: ...
@@ -36,7 +36,7 @@ class ReceivingQueue(Protocol):
 
 
 class LetterCopy(NamedTuple):
-    """Is a record for the queues that take it as a published message, without an origin."""
+    """Holds a record for the queues that take it as a published message, without an origin."""
 
     data: bytes
     queues: Sequence[ReceivingQueue]
@@ -44,7 +44,7 @@ class LetterCopy(NamedTuple):
 
 
 class Exchanges(Protocol):
-    """Is the part of routing that dead letters use. Its calls may raise RequestRefused."""
+    """Describes the part of routing that dead letters use. Its calls may raise RequestRefused."""
 
     async def route_letter(
         self, namespace: str, exchange: str, record: Record

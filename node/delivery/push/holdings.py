@@ -17,22 +17,20 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import RecordBatch
 
-# None stands for records that no consumer has seen.
-_ACTIONS: dict[Disposition | None, dict[str, Any]] = {
+_ACTIONS: dict[Disposition, dict[str, Any]] = {
     Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
     Disposition.REQUEUE: {"release": pb.Release()},
     Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason="rejected")},
     Disposition.RETURN: {"release": pb.Release(undelivered=True)},
-    None: {"release": pb.Release(undelivered=True)},
 }
 
-Action = Disposition | str | None  # Text is the reason of a rejection.
+Action = Disposition | str  # Text is the reason of a rejection.
 UnsentSettlement = tuple[int, Action, int]  # lease, action, offset
 
 
 @dataclass(slots=True, eq=False)
 class HeldLease:
-    """Is the first half of a receipt; the second is the record's offset."""
+    """Identifies a lease. A receipt is a pair of this and the record's offset."""
 
     holdings: PartitionHoldings
     lease_id: int

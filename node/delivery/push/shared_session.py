@@ -240,12 +240,13 @@ class SharedSession:
             holdings.confirm(is_lost=is_watched and any(n not in _SUCCESSES for n in outcomes))
 
     def _return(self, messages: Sequence[SourcedMessage]) -> None:
+        action = Disposition.RETURN
         for _, _, (lease, offset) in messages:
             holdings = lease.holdings
             if not holdings.is_returning:
                 holdings.is_returning = True
                 self._pause(holdings)
-            holdings.unsent.append((lease.lease_id, None, offset))
+            holdings.unsent.append((lease.lease_id, action, offset))
             holdings.returned_until = holdings.queued = holdings.queued + 1
         self.unsent += len(messages)
 

@@ -22,7 +22,7 @@ class SourcedMessage(NamedTuple):
 
 
 class Disposition(Enum):
-    """Says what becomes of a delivered message."""
+    """Specifies what becomes of a delivered message."""
 
     ACKNOWLEDGE = auto()
     REQUEUE = auto()  # It returns to its former place, and counts as delivered.

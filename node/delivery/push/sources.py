@@ -34,7 +34,7 @@ _HEARTBEAT_S = 1.0
 # Delivered records occupy no memory here, and a full buffer blocks the links instead.
 _WINDOW_BYTES = 1 << 50
 
-# So many consumers of a queue with message groups get their own sessions before it has seen a key.
+# This many consumers of a queue with message groups get their own sessions before the first key.
 PRIVATE_SESSIONS_MAX = 8
 
 

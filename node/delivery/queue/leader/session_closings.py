@@ -12,7 +12,7 @@ _EMPTY_SESSION_MS = 10_000  # for a pull whose caller left before it received an
 
 
 class SessionEnd(IntEnum):
-    """Says why a session ends. The values are those of `QueueTurn.closed`."""
+    """Specifies why a session ends. The values are those of `QueueTurn.closed`."""
 
     CLOSED = 0  # Its records return to the queue without a failed attempt.
     LOST = 1

@@ -79,7 +79,6 @@ class AttachedConsumer:
         self.priority = session.priority
         self.selector = session.selector
 
-        # Only this class changes the lifecycle.
         self.phase = NEW
         self.number = 0  # of its session in this partition; 0 until that is open
         self.detached: RequestRefused | None = None

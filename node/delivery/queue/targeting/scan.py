@@ -54,7 +54,7 @@ class SelectorScan:
     becomes available behind the position, such as a retry, is added there. `mask` hides records
     from `matches` without forgetting them.
 
-    `consumers` and `callers` use the scan now, and somebody last did so at loop time `used_at`.
+    `consumers` and `callers` use the scan now, which was last used at loop time `used_at`.
     """
 
     def __init__(self, text: str, available: AvailableRows, mask: Callable[[int], int]) -> None:

@@ -195,7 +195,7 @@ class Targeting:
     # --- turns -----------------------------------------------------------------------------------
 
     def begin_turn(self) -> None:
-        """Finds the scans that run, and forgets those that nobody has used for long."""
+        """Finds the active scans, and discards those that have been idle too long."""
         self.is_searching = False
         if self._scanned_at is None:
             return
@@ -287,7 +287,7 @@ class Targeting:
         return groups is not None and groups.parkings != parkings
 
     def end_turn(self, *, is_partial: bool, has_capacity: bool) -> None:
-        """Tells the consumers whether records wait for them. A pull also waits for its scan."""
+        """Notifies the consumers whether records wait for them. A pull also waits for its scan."""
         offered = dict.fromkeys(
             one for one in self._candidates() if has_capacity and self._next(one) is not None
         )

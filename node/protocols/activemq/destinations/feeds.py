@@ -82,7 +82,7 @@ class Feed:
         self.drops_rejected = False
         self.checks_expiry = False  # A queue in memory knows only times to live.
         self.held = 0  # the messages that it has delivered and that are not settled yet
-        # This returns whether a message may arrive soon, if the source's count cannot tell.
+        # This returns whether a message may arrive soon, where the source's count is not enough.
         self.may_have_more: Callable[[], Awaitable[bool]] | None = None
         self.has_waited = False  # The present pull has waited for a message in transit.
         self._sink = sink

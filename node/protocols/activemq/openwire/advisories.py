@@ -1,7 +1,7 @@
-"""Tells a client which temporary destinations exist.
+"""Announces temporary destinations to a client.
 
 The client subscribes to these advisories by default, and refuses to send to a temporary
-destination that it has not been told of.
+destination that has not been announced.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class TemporaryAdvisories:
         self.close = client.watch_temporaries(self._on_change)
 
     def presume(self, reply_to: Destination) -> None:
-        """Announces the reply address of a request, which may have overtaken the news of it."""
+        """Announces the reply address of a request, which may have overtaken its own advisory."""
         if self._is_the_clients_own and reply_to not in self._presumed:
             self._announce(reply_to, True)
             self._presumed[reply_to] = None
@@ -75,7 +75,7 @@ class TemporaryAdvisories:
 
 @lru_cache(maxsize=16)
 def _change_bytes(destination: Destination, exists: bool) -> bytes:
-    """Every connection of the node is told of the same change."""
+    """The result is cached, because every connection announces the same change."""
     change = c.DestinationChange.ADD if exists else c.DestinationChange.REMOVE
     owner = c.ConnectionId(destination.name.rpartition(":")[0])
     return write_nested(c.DestinationInfo(owner, wire_destination(destination), change))

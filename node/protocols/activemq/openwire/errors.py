@@ -1,4 +1,4 @@
-"""Defines the errors that a client is told of, and the Java exception that stands for each."""
+"""Defines the errors that are sent to clients, and the Java exception that stands for each."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ Asked = int | None
 
 
 class Peer(NamedTuple):
-    """Holds what a client has said about itself."""
+    """Holds the fields of a client's ConnectionInfo."""
 
     connection_id: str
     client_id: str

@@ -52,7 +52,7 @@ class Answer:
         self.receipt = receipt
         self.is_done = False
         self.error: Failure | None = None
-        self.settlements = 0  # So many of the connection's settlements must be durable first.
+        self.settlements = 0  # This many of the connection's settlements must be durable first.
         self.then: Callable[[], None] | None = None
         self._answers = answers
 
@@ -140,7 +140,7 @@ class Answers:
 
 
 def failure_of(failure: Exception) -> Failure:
-    """Returns what the client is told. A bug is logged, and closes this connection alone."""
+    """Returns the error to send. A bug is logged, and closes this connection alone."""
     if isinstance(failure, StompError | DestinationError):
         return failure
     error = error_of(refused_of(failure))
