@@ -117,7 +117,9 @@ def test_an_unfinished_growth_is_reported_and_the_topic_stays_usable(monkeypatch
 
 
 def test_a_subscription_that_an_added_partition_has_not_opened_misses_nothing(monkeypatch):
-    async def open_nothing(*_arguments):
+    async def open_nothing(
+        _self, _local, _request: growth_pb2.OpenAddedRequest
+    ) -> growth_pb2.OpenAddedResponse:
         return growth_pb2.OpenAddedResponse()
 
     monkeypatch.setattr(AddedSubscriptions, "_open_here", open_nothing)

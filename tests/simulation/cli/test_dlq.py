@@ -114,5 +114,5 @@ def test_confirmations(monkeypatch, discard, is_delayed, is_terminal, question):
     monkeypatch.setattr(dlq, "run", lambda *_: is_delayed)
     monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
     monkeypatch.setattr(click, "confirm", lambda text, **_: asked.append(text))
-    dlq._confirm_move(None, "work", discard=discard, yes=False)
+    dlq._confirm_move("work", discard=discard, yes=False)
     assert asked == ([question] if question else [])
