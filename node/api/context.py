@@ -34,8 +34,9 @@ class RequestContext:
     # These are functions because they have a cost that a node without authentication avoids.
     origin: Callable[[], Origin] = Origin
     credentials: Callable[[], Credentials | None] = _no_credentials
-    # Admission sets this if the principal's rights are restricted.
+    # Admission sets these two if the principal's rights are restricted.
     authorizer: Authorizer | None = None
+    restricted_user: str = ""
     # Calls record their traffic and consumers here. All calls of a connection share one.
     client: ClientActivity = field(default_factory=ClientActivity)
     is_call: bool = False  # The request counts toward `calls_max`.

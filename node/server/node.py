@@ -340,7 +340,9 @@ class Node:
         origin_of = behind(TrustedProxies.of(self.config), connection_of)
         port = int(self.config.listen.rpartition(":")[2])
         sockets = RelayedSockets(self._relay.transport_of) if self._relay else DirectSockets(port)
-        clients = GrpcConnections(services.connections, sockets, origin_of, self.clock.wall_ms)
+        clients = GrpcConnections(
+            services.connections, sockets, origin_of, self.clock.wall_ms, self._connections_max
+        )
         self._tasks.start(clients.run(), name="gRPC connections")
         handlers = services.handlers(origin_of, clients.client_of)
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))

@@ -19,13 +19,13 @@ from node.api.auth.credentials import Origin, Password, ScramProof, SignedReques
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.auth.permissions import ANONYMOUS, AuthMethod, Principal
 from node.api.auth.quotas import PrincipalQuotas, Traffic
-from node.api.auth.shares import Slots
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.produce_request import ReceivedProduce
+from node.base.shares import Slots
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from quorumq.channel import CallFailed
 from quorumq.v1.security_pb2 import CreateTokenResponse
@@ -79,13 +79,16 @@ class Admission:
             self._audit.denial(operation, self._claimed(context), origin.host, refused)
             raise
         context.client.user = "" if context.principal is ANONYMOUS else context.principal.name
-        context.authorizer = None if context.principal.is_unrestricted else self.authorizer
+        context.restricted_user = user = context.principal.restricted_name
+        context.authorizer = self.authorizer if user else None
+        if user and context.client.claim_slot is not None:
+            await context.client.claim_slot(user)
         if self.quotas.claim_slot is not None:
             await self.quotas.prepare_entry(context.principal, origin.connection_id)
         self.quotas.enter(context.principal, origin.connection_id)
         if context.is_call:
             try:
-                self._calls.take(context.principal)
+                self._calls.take(user)
             except RequestRefused:
                 self.quotas.leave(context.principal, origin.connection_id)
                 raise
@@ -248,7 +251,7 @@ class Admission:
     def _release(self, ticket: Ticket) -> None:
         del self._tickets[ticket]
         if ticket.context.is_call:
-            self._calls.give(ticket.context.principal)
+            self._calls.give(ticket.context.restricted_user)
         self.quotas.leave(ticket.context.principal, ticket.origin.connection_id)
 
 

@@ -43,6 +43,11 @@ class Principal:
         if the node requires authentication."""
         return self.method is AuthMethod.NONE or self.method is AuthMethod.ROOT_TOKEN
 
+    @property
+    def restricted_name(self) -> str:
+        """Returns the name under which `Slots` count the principal."""
+        return "" if self.is_unrestricted else self.name
+
 
 ANONYMOUS = Principal("anonymous")
 

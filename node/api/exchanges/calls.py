@@ -54,6 +54,7 @@ class RoutingApi:
     ) -> None:
         self.barrier = core.barrier
         self.work = core.work
+        self.inflight_shares = core.copies.shares
         self._core = core
         self._topology = core.topology
         self._admission = admission
@@ -116,6 +117,8 @@ class RoutingApi:
             # A unary call cannot be paused like a connection, so it is refused instead.
             if not self._core.copies.has_room(self._core.copies.topics_of(messages)):
                 raise no_room()
+            if (user := context.restricted_user) and not self.inflight_shares.fits(user):
+                raise self.inflight_shares.refusal(user)
             context.client.published += len(messages)
             failures = await publisher.store(messages)
             results = await self._core.work.run(report.results(messages, failures))

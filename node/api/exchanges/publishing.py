@@ -86,6 +86,7 @@ class ExchangePublisher:
         self._disk = disk
         self._ticket = ticket
         self._context = ticket.context
+        self._user = ticket.context.restricted_user
         self._namespace = ticket.context.namespace
         self._is_current = core.barrier.is_current
         self._router = core.router
@@ -195,9 +196,9 @@ class ExchangePublisher:
             self._transient_bytes += held
             done = partial(self._release, held, done)
         # A caller without a deadline may never retry, so it is blocked instead of refused.
-        waits = self._context.deadline is None
+        waits, until = self._context.deadline is None, self._deadline().at
         self._core.copies.send(
-            self._sequence, messages, failures, self._deadline().at, done, waits_for_disk=waits
+            self._sequence, messages, failures, until, done, waits_for_disk=waits, user=self._user
         )
 
     def check(self, messages: Sequence[RoutedMessage]) -> None:
@@ -243,6 +244,7 @@ class ExchangePublisher:
             self._sequence.is_idle
             and self._transient_bytes < TRANSIENT_BYTES_MAX
             and not self._pause_s()
+            and (not self._user or self._core.copies.shares.fits(self._user))
             and self._core.copies.has_room(self._sequence.last_topics)
         )
 
@@ -251,6 +253,8 @@ class ExchangePublisher:
         while self._transient_bytes >= TRANSIENT_BYTES_MAX:
             self._transient_answered.clear()
             await self._transient_answered.wait()
+        while self._user and not self._core.copies.shares.fits(self._user):
+            await self._core.copies.shares.given()
         await self._core.copies.room(self._sequence.last_topics)
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))

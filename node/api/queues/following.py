@@ -51,7 +51,9 @@ class FollowingApi:
             except BaseException:
                 ticket.__exit__()
                 raise
-            cursor = TopicCursor(self._readers, topic, start, selector, find_end)
+            cursor = TopicCursor(
+                self._readers, topic, start, selector, find_end, context.restricted_user
+            )
             consumption = Consumption(cursor, receiver, ticket, self._admission.quotas)
             await cursor.attach(consumption, is_exclusive=False)
             return consumption

@@ -129,7 +129,7 @@ class LogWritingApi:
                 _identify(request.producer, sequence)
             self._usage.check(target.topic)
             return await self._service.enqueue(
-                received, Deadline.of(context), transaction=transaction
+                received, Deadline.of(context), context.restricted_user, transaction=transaction
             )
 
     async def _check_token(self, sequence: SelfFencedSequence, context: RequestContext) -> None:

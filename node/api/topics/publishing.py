@@ -77,7 +77,8 @@ class PublishApi:
             if self._admission.is_enabled:
                 requests = self._paced(requests, ticket)
             send = partial(_send_counted, send, context.client)
-            await self._service.produce_stream(requests, send, admit=partial(self._admit, ticket))
+            admit, user = partial(self._admit, ticket), context.restricted_user
+            await self._service.produce_stream(requests, send, admit=admit, user=user)
 
     def _admit(self, ticket: Ticket, received: ReceivedProduce) -> Awaitable[None] | None:
         """Returns the checks that remain, unless the caller has no rights or names to resolve."""

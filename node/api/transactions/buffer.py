@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from node.api.auth.permissions import ANONYMOUS, Principal
-from node.api.auth.shares import UserShares
 from node.api.exchanges.publishing import RoutedMessage
+from node.base.shares import UserShares
 
 TRANSACTION_BYTES_MAX, TRANSACTION_MESSAGES_MAX = 32 << 20, 100_000
 SERVER_TRANSACTION_BYTES_MAX = 128 << 20  # for one user

@@ -109,7 +109,9 @@ class TransactionApi:
                     messages += await self._routing.route(publish, context)
             with auditing_denial(self._admission, ticket):
                 steps, deadline = self._service.steps, Deadline.of(context)
-                response = await steps.transact(caller, request, messages, deadline)
+                run = partial(steps.transact, caller, request, messages, deadline)
+                user = context.restricted_user
+                response = await (self._charged(user, request, messages, run) if user else run())
             if request.end != pb.TRANSACTION_END_ABORT:
                 count = sum(one.batch.record_count for one in request.records)
                 context.client.published += count + len(messages)
@@ -184,11 +186,13 @@ class TransactionApi:
     ) -> bool:
         """Returns whether the commit has reached all partitions."""
         caller, is_in_doubt = session_caller(step.session, context), False
+        transact, user = self._service.steps.transact, context.restricted_user
+        run = partial(
+            transact, caller, step, messages, deadline, drops_refused=True, planned=planned
+        )
         while True:
             try:
-                response = await self._service.steps.transact(
-                    caller, step, messages, deadline, drops_refused=True, planned=planned
-                )
+                response = await (self._charged(user, step, messages, run) if user else run())
             except RequestRefused as refused:
                 error = refused.error
                 if refused.reason == "TRANSACTION_ABORTED":
@@ -205,6 +209,19 @@ class TransactionApi:
                 await asyncio.sleep(QUICK_RETRY_S)
             else:
                 return response.state == pb.TRANSACTION_STATE_COMMITTED
+
+    async def _charged(
+        self,
+        user: str,
+        step: pb.TransactRequest,
+        messages: Sequence[RoutedMessage],
+        run: Callable[[], Awaitable[pb.TransactResponse]],
+    ) -> pb.TransactResponse:
+        """Runs a step within the user's share. One without records is never throttled."""
+        size = sum(records.ByteSize() for records in step.records)
+        size += sum(len(data) * len(route.topic_ids) for route, data, _ in messages)
+        with self._routing.inflight_shares.taken(user if size else "", size):
+            return await run()
 
     def _new_session(self) -> str:
         return f"{self._service.random.randrange(0, 1 << 128):032x}"

@@ -48,6 +48,8 @@ class Handler:
 class Call(Protocol):
     """Describes the part of a request's context that services need."""
 
+    restricted_user: str  # The call counts toward this user's shares, unless it is empty.
+
     def time_remaining(self) -> float | None:
         """Seconds until the caller's deadline; None = it has none."""
 

@@ -56,6 +56,7 @@ class Publisher:
         self._timeouts = PublicationTimeouts()
         self._random = random
         self._tasks = tasks
+        self.shares = produce.shares
         self._budget = Budget(bytes_max=bytes_max)
         self._new_batcher = partial(
             PartitionBatcher,
@@ -93,8 +94,14 @@ class Publisher:
         deadline = Deadline.of(call)
         await self._router.ensure_cluster_version(features.PROTOCOLS)
         topic = await self._router.topic(name, topic_id, deadline)
-        outcomes = await self._publish(topic, records, encoded, deadline)
-        return await self._reroute_stale(topic, records, encoded, outcomes, deadline)
+        if user := call.restricted_user:
+            self.shares.take(user, _held_bytes(encoded))
+        try:
+            outcomes = await self._publish(topic, records, encoded, deadline)
+            return await self._reroute_stale(topic, records, encoded, outcomes, deadline)
+        finally:
+            if user:
+                self.shares.give(user, _held_bytes(encoded))
 
     def submit(
         self,
@@ -106,6 +113,7 @@ class Publisher:
         has_dedup_ids: bool = False,
         waits_for_disk: bool = False,
         fan_out: Hashable = None,
+        user: str = "",
     ) -> None:
         """Queues serialized records behind those of earlier calls, and passes their outcomes to
         `done` in a later turn of the event loop, by `answer_by` in the loop's time.
@@ -113,7 +121,8 @@ class Publisher:
         It never refuses for lack of room, so the caller must wait for `room` first. The cluster
         must have features.PROTOCOLS. `has_dedup_ids` applies to all records or to none. With
         `waits_for_disk`, DISK_FULL is retried, and the partition has no room meanwhile.
-        The copies of a wide `fan_out` wait for the `FanOutWindow`.
+        The copies of a wide `fan_out` wait for the `FanOutWindow`. The records count toward the
+        share of `user`.
         """
         if self._is_stopping or not encoded:
             refusals: list[Outcome] = [draining()] * len(encoded)
@@ -135,7 +144,16 @@ class Publisher:
             batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))
         for batcher in dict.fromkeys(batchers):
             batcher.flush()
+        if user:
+            self.shares.add(user, size := _held_bytes(encoded))
+            done = partial(self._release, user, size, done)
         publication.report_to(partial(self._submitted, topic, encoded, answer_by, done))
+
+    def _release(
+        self, user: str, size: int, done: Callable[[list[Outcome]], None], outcomes: list[Outcome]
+    ) -> None:
+        self.shares.give(user, size)
+        done(outcomes)
 
     def _submitted(
         self,
@@ -284,3 +302,7 @@ class Publisher:
 
 def _is_stale(outcome: Outcome) -> bool:
     return isinstance(outcome, RequestRefused) and outcome.reason == "STALE_PARTITIONS"
+
+
+def _held_bytes(encoded: Sequence[bytes]) -> int:
+    return sum(map(len, encoded)) + len(encoded) * RECORD_OVERHEAD_BYTES

@@ -29,6 +29,7 @@ from node.base.records.ingest import (
 from node.base.rpc.call import HOLD_S, Deadline, Send
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
 from node.base.rpc.produce_request import ReceivedProduce
+from node.base.shares import Slots
 from node.base.work.steps import reporting
 from node.log.produce.batch import Budget, ProducedBatch
 from node.log.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
@@ -99,13 +100,19 @@ class ProduceService:
         self._queues: dict[int, SendQueue] = {}  # by Raft group; idle ones are removed
         self._is_stopping = False
         self._budget = Budget(bytes_max=limits.node_bytes_max)
+        # The publisher and transactions charge their callers here too.
+        self.shares = Slots(
+            "inflight_bytes_max", limits.node_bytes_max, retry_s=THROTTLE_RETRY_MS / 1000
+        )
         self._sessions: dict[ProduceSession, None] = {}
         router.watch_leaders(self._leadership_changed)
 
     # --- services --------------------------------------------------------------------------------
 
-    async def produce(self, received: ReceivedProduce, deadline: Deadline) -> wire.ProduceResponse:
-        """Stores one batch. Raises RequestRefused."""
+    async def produce(
+        self, received: ReceivedProduce, deadline: Deadline, user: str = ""
+    ) -> wire.ProduceResponse:
+        """Stores one batch, which counts toward the share of `user`. Raises RequestRefused."""
         loop = asyncio.get_running_loop()
         begun_at = loop.time()
         topic = await self._topic(received, deadline)
@@ -115,14 +122,14 @@ class ProduceService:
             received,
             topic,
             answer=partial(_resolve, answered),
-            finished=partial(self._budget.give, size),
+            finished=partial(self._give, size, user) if user else partial(self._budget.give, size),
             begun_at=begun_at,
         )
         if len(batches) > 1:
             await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
-        if self._full_budget(batches, size) is not None:
-            raise self._throttled()
-        self._start(batches, size, answer_by=deadline.at)
+        if (full := self._full_budget(batches, size, user)) is not None:
+            raise self._throttled(full, user)
+        self._start(batches, size, user, answer_by=deadline.at)
         try:
             response = await answered
         finally:
@@ -135,6 +142,7 @@ class ProduceService:
         self,
         received: ReceivedProduce,
         deadline: Deadline,
+        user: str = "",
         *,
         transaction: TransactionRef | None = None,
     ) -> asyncio.Future[wire.ProduceResponse]:
@@ -153,11 +161,11 @@ class ProduceService:
             received,
             topic,
             answer=partial(_resolve, answered),
-            finished=partial(self._budget.give, size),
+            finished=partial(self._give, size, user) if user else partial(self._budget.give, size),
             begun_at=begun_at,
         )
-        await self._room(batches, size, deadline.at)
-        self._start(batches, size, answer_by=deadline.at)
+        await self._room(batches, size, deadline.at, user)
+        self._start(batches, size, user, answer_by=deadline.at)
         return answered
 
     async def append_transactional(
@@ -227,16 +235,20 @@ class ProduceService:
         """Waits until `offer` would take the batch. Raises RequestRefused at its deadline."""
         await self._room([batch], batch.size, batch.answer_by)
 
-    async def _room(self, batches: list[ProducedBatch], size: int, until: float) -> None:
-        while (full := self._full_budget(batches, size)) is not None:
+    async def _room(
+        self, batches: list[ProducedBatch], size: int, until: float, user: str = ""
+    ) -> None:
+        while (full := self._full_budget(batches, size, user)) is not None:
             try:
                 async with asyncio.timeout_at(until):
                     await full.given()
             except TimeoutError:
-                raise self._throttled() from None
+                raise self._throttled(full, user) from None
 
-    def _throttled(self) -> RequestRefused:
+    def _throttled(self, full: Budget | Slots, user: str) -> RequestRefused:
         self._counters.throttled_requests += 1
+        if full is self.shares:
+            return self.shares.refusal(user)
         return no_room("this node holds as many unanswered bytes as it may")
 
     async def produce_stream(
@@ -245,6 +257,7 @@ class ProduceService:
         send: Send[wire.ProduceStreamResponse],
         *,
         admit: Admit | None,
+        user: str = "",
     ) -> None:
         """Serves pipelined requests and reports each failure in its response. `admit` may refuse a
         request. It is None for requests that another node has admitted and forwarded; those fail
@@ -261,7 +274,7 @@ class ProduceService:
                 async for received in requests:
                     if not is_forwarded and received.leader_term:
                         received = received._replace(leader_term=0)  # Only nodes may set it.
-                    await self._take(received, session, admit)
+                    await self._take(received, session, admit, user)
                     await asyncio.sleep(0)  # The batch is sent before the next one is read.
             except RequestRefused as refused:  # undecodable, over quota, or revoked
                 session.refusal = refused
@@ -303,7 +316,7 @@ class ProduceService:
     # --- one request -----------------------------------------------------------------------------
 
     async def _take(
-        self, received: ReceivedProduce, session: ProduceSession, admit: Admit | None
+        self, received: ReceivedProduce, session: ProduceSession, admit: Admit | None, user: str
     ) -> None:
         """Queues one request of a stream, or answers it with its refusal."""
         loop = asyncio.get_running_loop()
@@ -330,14 +343,14 @@ class ProduceService:
                 received,
                 topic,
                 answer=answer,
-                finished=partial(self._finished, session, pending),
+                finished=partial(self._finished, session, pending, user),
                 begun_at=begun_at,
             )
             if not has_partition:
                 session.expect_results(pending, sum(batch.result_count for batch in batches))
             if len(batches) > 1:
                 await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
-            while (full := self._full_budget(batches, size)) is not None:
+            while (full := self._full_budget(batches, size, user)) is not None:
                 await full.given()
         except RequestRefused as refused:
             answer(_refused(request, refused))
@@ -347,13 +360,19 @@ class ProduceService:
             raise
         pending.batches = batches
         session.unfinished[pending] = None
-        self._start(batches, size, answer_by=loop.time() + HOLD_S)
+        self._start(batches, size, user, answer_by=loop.time() + HOLD_S)
 
-    def _finished(self, session: ProduceSession, request: StreamRequest) -> None:
+    def _finished(self, session: ProduceSession, request: StreamRequest, user: str) -> None:
         # The batches refer to the request, and that cycle would wait for the garbage collector.
         request.batches = []
         session.unfinished.pop(request, None)
         self._budget.give(request.size)
+        if user:
+            self.shares.give(user, request.size)
+
+    def _give(self, size: int, user: str) -> None:
+        self._budget.give(size)
+        self.shares.give(user, size)
 
     async def _topic(self, received: ReceivedProduce, deadline: Deadline) -> Topic:
         """Returns the request's topic once the request may be queued. Raises RequestRefused."""
@@ -438,10 +457,14 @@ class ProduceService:
         )
         return self._keyed.split(keyed)
 
-    def _full_budget(self, batches: list[ProducedBatch], size: int) -> Budget | None:
+    def _full_budget(
+        self, batches: list[ProducedBatch], size: int, user: str
+    ) -> Budget | Slots | None:
         """Returns a budget that the request exceeds, if any. Raises RequestRefused at shutdown."""
         if self._is_stopping:
             raise draining()
+        if user and not self.shares.fits(user, size):
+            return self.shares
         if not self._budget.fits(size):
             return self._budget
         for batch in batches:
@@ -450,7 +473,11 @@ class ProduceService:
                 return queue.budget
         return None
 
-    def _start(self, batches: list[ProducedBatch], size: int, *, answer_by: float) -> None:
+    def _start(
+        self, batches: list[ProducedBatch], size: int, user: str = "", *, answer_by: float
+    ) -> None:
+        if user:
+            self.shares.add(user, size)
         self._budget.take(size)
         if isinstance(batches, KeyedShares):
             self._keyed.track(batches, answer_by)

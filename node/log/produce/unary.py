@@ -15,7 +15,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.log.produce.overflow import overflow_of
-from node.log.produce.publications import PublishedRecord
+from node.log.produce.publications import RECORD_OVERHEAD_BYTES, PublishedRecord
 from node.log.produce.publisher import Publisher
 from node.log.produce.service import ProduceService, check_request
 from node.store.metadata.partition_router import PartitionRouter
@@ -71,7 +71,7 @@ class UnaryProduce:
 
     async def produce(self, received: ReceivedProduce, call: Call) -> wire.ProduceResponse:
         """Stores the batch of one call. Raises RequestRefused."""
-        request, deadline = received.request, Deadline.of(call)
+        request, deadline, user = received.request, Deadline.of(call), call.restricted_user
         if (single := _single_record(received)) is not None:
             topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
             check_request(request)
@@ -84,14 +84,18 @@ class UnaryProduce:
             else:
                 run = self._join_run(topic)
                 partition = run.partition
+            if user:
+                self._service.shares.take(user, len(single[0]) + RECORD_OVERHEAD_BYTES)
             try:
                 response = await self._share(request, topic, partition, *single, deadline)
             finally:
+                if user:
+                    self._service.shares.give(user, len(single[0]) + RECORD_OVERHEAD_BYTES)
                 if run is not None:
                     self._leave_run(topic, run)
             if response is not None:
                 return response
-        return await self._service.produce(received, deadline)
+        return await self._service.produce(received, deadline, user)
 
     async def _share(
         self,

@@ -3,6 +3,8 @@
 A reader that finds the budget full waits for its turn and holds nothing meanwhile, so readers
 cannot deadlock. But a client may leave a response unread for ever, and gRPC cannot withdraw one.
 While others wait, a reader whose client has received nothing for STALLED_S is therefore dropped.
+
+The readers of a restricted user must first pass a smaller budget of that user, with the same rules.
 """
 
 from __future__ import annotations
@@ -10,6 +12,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from weakref import WeakValueDictionary
+
+from node.base.shares import user_part
 
 logger = logging.getLogger(__name__)
 
@@ -23,6 +28,9 @@ class ReadBudget:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
+        # Bytes by which users exceed their own budgets. They do not delay other users.
+        self.excess_bytes = 0
+        self._of_users = WeakValueDictionary[str, ReadBudget]()
         self.holding: dict[BudgetShare, None] = {}
         # Readers whose clients have received nothing yet alternate with the others. Otherwise many
         # clients that never read would delay all readers for minutes.
@@ -32,12 +40,15 @@ class ReadBudget:
         self._admitted_before: BudgetShare | None = None  # the admitted share at the last check
         self._timer: asyncio.TimerHandle | None = None
 
+    def of_user(self, user: str) -> ReadBudget:
+        return self._of_users.setdefault(user, ReadBudget(user_part(self.bytes_max)))
+
     def admits(self, share: BudgetShare) -> bool:
         """Returns whether it is the share's turn, and otherwise queues it."""
         if share is self._admitted:
             return True
         is_waited_for = self._admitted is not None or any(self._waiting)
-        if self.bytes < self.bytes_max and not is_waited_for:
+        if self.bytes - self.excess_bytes < self.bytes_max and not is_waited_for:
             return True
         self._waiting[share.has_received].setdefault(share)
         if self._timer is None:
@@ -53,7 +64,7 @@ class ReadBudget:
         self.admit_next()
 
     def admit_next(self) -> None:
-        if self._admitted is not None or self.bytes >= self.bytes_max:
+        if self._admitted is not None or self.bytes - self.excess_bytes >= self.bytes_max:
             return
         for kind in (1 - self._last_served, self._last_served):
             if waiting := self._waiting[kind]:
@@ -88,6 +99,7 @@ class BudgetShare:
         wake: Callable[[], object],
         drop: Callable[[], object] | None = None,
         reader: BudgetShare | None = None,
+        user: str = "",
     ) -> None:
         self.wake = wake
         self.reader = reader or self
@@ -95,19 +107,26 @@ class BudgetShare:
         self.progress_at = 0.0  # when the client last received data, or data became available
         self.has_received = False
         self._budget = budget
+        self._user = user
+        self._user_budget = budget.of_user(user) if user else None
         self._drop: Callable[[], object] | None = drop
         self._loop = asyncio.get_running_loop()
 
     def part(self, wake: Callable[[], object]) -> BudgetShare:
         """Returns a share for data that the reader buffers before sending it."""
-        return BudgetShare(self._budget, wake=wake, reader=self)
+        return BudgetShare(self._budget, wake=wake, reader=self, user=self._user)
 
     def has_room(self) -> bool:
         """Returns whether it may hold more. If not, it waits for `wake` until it calls `leave`."""
+        if self._user_budget is not None and not self._user_budget.admits(self):
+            self._budget.leave(self)
+            return False
         return self._budget.admits(self)
 
     def leave(self) -> None:
         """Gives up its turn, or its place in the queue."""
+        if self._user_budget is not None:
+            self._user_budget.leave(self)
         self._budget.leave(self)
 
     def hold(self, size: int) -> None:
@@ -118,6 +137,9 @@ class BudgetShare:
         self._budget.bytes += size
         if self.bytes:
             self._budget.holding[self] = None
+        if self._user_budget is not None:
+            self._charge(self._user_budget, size)
+            self._user_budget.leave(self)
         self._budget.leave(self)
 
     def note_progress(self) -> None:
@@ -133,7 +155,19 @@ class BudgetShare:
         self.has_received |= size > 0
         if not self.bytes:
             self._budget.holding.pop(self, None)
+        if self._user_budget is not None:
+            self._charge(self._user_budget, -size)
+            self._user_budget.admit_next()
         self._budget.admit_next()
+
+    def _charge(self, user_budget: ReadBudget, size: int) -> None:
+        excess = user_budget.bytes - user_budget.bytes_max
+        self._budget.excess_bytes += max(0, excess + size) - max(0, excess)
+        user_budget.bytes += size
+        if self.bytes:
+            user_budget.holding[self] = None
+        else:
+            user_budget.holding.pop(self, None)
 
     def close(self) -> None:
         self._drop = None  # It refers to the call, and would keep it alive in a cycle.

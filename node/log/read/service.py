@@ -11,6 +11,7 @@ from typing import Any
 from node.base.records.sparse import delivered_offsets
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, reason_of
+from node.base.shares import Slots
 from node.log.read.budget import ReadBudget
 from node.log.read.request import check_limits, check_partitions
 from node.log.read.session import ReadContext, ReadSession
@@ -31,6 +32,7 @@ class ReadService:
         self._node = node
         self._counters = node.counters
         self._streams_max = streams_max
+        self.streams = Slots("read_streams_max", streams_max)
         self.budget = ReadBudget(bytes_max)
 
     def count_sent(self, delivery: wire.Delivery) -> int:
@@ -63,6 +65,8 @@ class ReadService:
         self._refuse_if_full()
         router, task = self._node.router, asyncio.current_task()
         assert task is not None, "a generator runs in the task that iterates it"
+        if user := "" if is_forwarded else call.restricted_user:
+            self.streams.take(user)
         self._counters.read_streams_now += 1
         try:
             limits = check_limits(request)
@@ -78,6 +82,7 @@ class ReadService:
                 limits=limits,
                 is_forwarded=is_forwarded,
                 budget=self.budget,
+                user=user,
                 drop=drop or partial(evict, task),
             )
             async with aclosing(session.responses(wanted)) as responses:
@@ -92,6 +97,8 @@ class ReadService:
                     del response  # An idle stream would otherwise keep it in memory.
         finally:
             self._counters.read_streams_now -= 1
+            if user:
+                self.streams.give(user)
 
     def _refuse_if_full(self) -> None:
         if self._node.draining.is_set():

@@ -78,6 +78,7 @@ class ReadSession:
         limits: ReceiveLimits,
         is_forwarded: bool,
         budget: ReadBudget,
+        user: str,
         drop: Callable[[], object],
     ) -> None:
         self._node = node
@@ -87,7 +88,7 @@ class ReadSession:
         self._limits = limits
         self._is_forwarded = is_forwarded
         self._woken = asyncio.Event()
-        self._share = BudgetShare(budget, wake=self._woken.set, drop=drop)
+        self._share = BudgetShare(budget, wake=self._woken.set, drop=drop, user=user)
         self._turn_bytes = 0  # of batches
         self._cursors: dict[int, Cursor] = {}  # by partition
         self._unplaced: list[Cursor] = []

@@ -171,6 +171,7 @@ class CopySender:
     ) -> None:
         self._catalog = catalog
         self._publisher = publisher
+        self.shares = publisher.shares
         self._transient = transient
         self._refused_copies = refused
         self._counters = counters
@@ -185,6 +186,7 @@ class CopySender:
         done: Callable[[Failures], None],
         *,
         waits_for_disk: bool = False,
+        user: str = "",
     ) -> None:
         """Sends the messages that have no entry in `failures`.
 
@@ -192,7 +194,9 @@ class CopySender:
         deleted since the message was routed is not a failure.
         """
         completion = _Completion(messages, failures, done, self._work, sequence)
-        submit = partial(self._publisher.submit, answer_by=answer_by, waits_for_disk=waits_for_disk)
+        submit = partial(
+            self._publisher.submit, answer_by=answer_by, waits_for_disk=waits_for_disk, user=user
+        )
         sequence.add(self._hand_over(completion, submit))
 
     def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:

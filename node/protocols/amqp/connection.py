@@ -16,9 +16,9 @@ from functools import partial
 from typing import Any
 
 from node.api.admin.connections.calls import ConsumerState, TrafficCounts
-from node.api.auth.shares import UserShares
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.base.shares import UserShares
 from node.protocols.amqp import handshake, sasl
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.channel import AmqpChannel, AmqpModules

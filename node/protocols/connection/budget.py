@@ -6,8 +6,8 @@ import asyncio
 import sys
 from typing import Protocol
 
-from node.api.auth.shares import UserShares
 from node.base.background.timing import every
+from node.base.shares import UserShares
 from node.protocols.connection.inflations import Inflations
 from node.protocols.connection.request_pools import Requester, RequestPools
 from node.protocols.connection.reservations import BodyReservations

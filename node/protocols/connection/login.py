@@ -13,10 +13,10 @@ from node.api.auth.credentials import BearerToken, Credentials, Origin, Password
 from node.api.auth.options import AuthMode
 from node.api.auth.permissions import ANONYMOUS
 from node.api.auth.scram_exchange import ScramExchange
-from node.api.auth.shares import Slots
 from node.api.auth.tokens import token_id_of
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.base.shares import Slots
 from node.base.work.runners import InputTurns
 
 SASL_MECHANISMS = ("PLAIN", scram.SHA_256, scram.SHA_512, "OAUTHBEARER")
@@ -82,7 +82,7 @@ class Login:
         context = self._context_for(credentials)
         with ExitStack() as held:
             ticket = held.enter_context(await self._callers.connect(self._operation, context))
-            held.enter_context(self._slots.taken(context.principal))
+            held.enter_context(self._slots.taken(context.principal.restricted_name))
             self._ticket.push(held.pop_all())
         ticket.on_revoked = lambda: self._on_revoked(
             ticket.revocation.error.message if ticket.revocation else ""

@@ -6,7 +6,7 @@ import asyncio
 from typing import Protocol
 
 from node.api.auth.quotas import Traffic
-from node.api.auth.shares import UserShares
+from node.base.shares import UserShares
 from node.protocols.connection.transit_bytes import TransitHolder
 
 # These two are the shares of one user.

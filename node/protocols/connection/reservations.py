@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Protocol
 
-from node.api.auth.shares import UserShares
+from node.base.shares import UserShares
 from node.protocols.connection.transit_bytes import TransitHolder
 
 # A body above this size is read only when its whole size has been reserved. It keeps that room

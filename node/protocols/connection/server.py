@@ -10,10 +10,10 @@ from functools import partial
 from typing import Protocol
 
 from cluster.tasks import FailureReader, TaskGroup
-from node.api.auth.shares import Slots
 from node.api.broker import BrokerApi
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, ProtocolCounters
+from node.base.shares import Slots
 from node.base.work.runners import InputTurns
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Listener, Port

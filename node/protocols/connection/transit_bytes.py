@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from typing import Protocol
 
-from node.api.auth.shares import UserShares
+from node.base.shares import UserShares
 
 STALLED_S = 5.0
 

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from node.api.admin.connections.calls import ClientActivity, LiveConnection, client_text
 from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
+from node.base.shares import Slots
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.origins import GrpcCall, OriginOf
 from node.protocols.grpc.sockets import ClientSockets
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 _SWEEP_EVERY_S = 30.0
+_REFUSAL_S = 0.1  # A refused connection stays open this long, so that its call gets the status.
 _GOODBYE_STEP_S, _GOODBYE_STEPS_MAX = 0.05, 10
 
 
@@ -54,13 +57,17 @@ class GrpcConnections:
         sockets: ClientSockets,
         origin_of: OriginOf,
         wall_ms: Callable[[], int],
+        connections_max: int,
     ) -> None:
+        self._slots = Slots("connections_max", connections_max)
+        self._users: dict[str, str] = {}  # of the peers that hold a slot
         self._registry = registry
         self._sockets = sockets
         self._origin_of = origin_of
         self._wall_ms = wall_ms
         self._known: dict[str, tuple[int, ClientActivity]] = {}  # by gRPC's name of the peer
         self._sweeping = asyncio.Lock()
+        self._sweeps_begun = self._last_sweep = 0
         registry.sweeps.append(self._sweep)
 
     def client_of(self, call: GrpcCall) -> ClientActivity:
@@ -72,18 +79,37 @@ class GrpcConnections:
             for name, value in call.invocation_metadata() or ():
                 if name == "user-agent":
                     connection.activity.library = client_text(str(value))
+            connection.activity.claim_slot = partial(self._claim_slot, peer)
             known = self._known[peer] = self._registry.add(connection), connection.activity
         return known[1]
+
+    async def _claim_slot(self, peer: str, user: str) -> None:
+        """Counts a connection until it closes. Beyond the user's share, it is closed."""
+        if peer not in self._users and not self._slots.fits(user):
+            await self._sweep()  # gRPC does not report that a connection has closed.
+        if peer in self._users or peer not in self._known:
+            return
+        if not self._slots.fits(user):
+            asyncio.get_running_loop().call_later(_REFUSAL_S, self._sockets.disconnect, peer)
+        self._slots.take(user)
+        self._users[peer], self._known[peer][1].claim_slot = user, None
 
     async def run(self) -> None:
         async for _ in every(_SWEEP_EVERY_S):
             await self._sweep()
 
     async def _sweep(self) -> None:
+        begun_before = self._sweeps_begun
         async with self._sweeping:
+            if self._last_sweep > begun_before:  # Concurrent callers share one sweep.
+                return
+            self._sweeps_begun += 1
             try:
                 closed = await self._sockets.closed_among(list(self._known))
             except OSError:  # The process has no descriptor left; the next sweep catches up.
                 return
             for peer in closed:
                 self._registry.remove(self._known.pop(peer)[0])
+                if user := self._users.pop(peer, ""):
+                    self._slots.give(user)
+            self._last_sweep = self._sweeps_begun

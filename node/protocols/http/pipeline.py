@@ -127,7 +127,10 @@ class RequestPipeline:
                 body = await receive_body(request, endpoint.body_bytes_max, exchange.transfer)
                 self._server.check_node(cluster_id)
             server = self._server
-            with server.listener.busy(transport), server.slots.taken(exchange.context.principal):
+            with (
+                server.listener.busy(transport),
+                server.slots.taken(exchange.context.principal.restricted_name),
+            ):
                 exchange.body_bytes = size = len(body)
                 exchange.body = await exchange.convert(size, partial(json_input.parse_body, body))
                 exchange.context.deadline = asyncio.get_running_loop().time() + within_s

@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-from node.api.auth.shares import Slots
 from node.base.rpc.errors import RequestRefused
+from node.base.shares import Slots
 from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies

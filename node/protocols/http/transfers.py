@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from node.api.auth.permissions import ANONYMOUS
-from node.api.auth.shares import UserShares
 from node.base.rpc.errors import RequestRefused
+from node.base.shares import UserShares
 
 BUFFERED_BYTES_MAX = 64 << 20  # for one user
 # The number of connections already bounds the sum of smaller bodies.

@@ -137,7 +137,7 @@ class SqsServer(HttpServer):
             with self.listener.busy(transport):
                 context = await self._caller(request, transport, body)
                 transfer.charge_to(context.principal.name)
-                with self.slots.taken(context.principal):
+                with self.slots.taken(context.principal.restricted_name):
                     return await self._protocol.handle(
                         self._parts(request, transport, body), context
                     )

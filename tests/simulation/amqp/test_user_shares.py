@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.api.auth.options import AuthMode, SecurityOptions
-from node.api.auth.shares import Slots
+from node.base.shares import Slots
 from node.protocols.connection import budget, reservations
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate

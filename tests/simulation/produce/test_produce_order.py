@@ -225,6 +225,8 @@ def test_many_commands_go_to_the_log_in_slices() -> None:
     """Other work has its turn between them, and order stays."""
 
     class Untimed:
+        restricted_user = ""
+
         def time_remaining(self) -> None:
             return None
 

@@ -31,6 +31,8 @@ QUEUES = {
 
 
 class NoDeadline:
+    restricted_user = ""
+
     def time_remaining(self) -> None:
         return None
 

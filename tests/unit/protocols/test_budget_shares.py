@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from node.api.auth.quotas import Traffic
-from node.api.auth.shares import UserShares
 from node.base.rpc.errors import RequestRefused
+from node.base.shares import UserShares
 from node.base.work.runners import InputTurns
 from node.protocols.connection import request_pools
 from node.protocols.connection.budget import MemoryBudget

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import inf
@@ -90,6 +90,8 @@ class ClientActivity:
     # The least recently used source comes first.
     sources: dict[tuple[str, str], PolledSource] = field(default_factory=dict)
     leases: deque[PulledLease] | None = None  # An empty deque takes 760 bytes.
+    # A gRPC connection has no login, so admission calls this with its first restricted user.
+    claim_slot: Callable[[str], Awaitable[None]] | None = None
 
     def sent(self, delivery: wire.Delivery) -> None:
         batch = delivery.batch  # Each access copies it.

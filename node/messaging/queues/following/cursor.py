@@ -38,8 +38,10 @@ class TopicCursor(ReadOnlySource):
         start: Positions,
         selector: Selector | None,
         find_end: Callable[[], Awaitable[Positions]],
+        restricted_user: str,
     ) -> None:
         self.topic = topic
+        self.restricted_user = restricted_user
         self.reader: TopicReader | None = None
         self._readers = readers
         self._positions = start  # while it has no reader

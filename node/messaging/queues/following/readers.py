@@ -43,6 +43,7 @@ class Follower(Protocol):
     """Describes a cursor to its reader. It has `reader` only while it is attached to one."""
 
     topic: Topic
+    restricted_user: str
     reader: TopicReader | None
 
     @property
@@ -150,7 +151,10 @@ class TopicReaders:
         throttled_s = 0.0
         while reader.followers:
             try:
-                await self._read(reader)
+                # A Read that starts with followers of several users counts toward no share.
+                users = {follower.restricted_user for follower in reader.followers}
+                with self._reading.streams.taken(users.pop() if len(users) == 1 else ""):
+                    await self._read(reader)
                 throttled_s = 0.0
             except RequestRefused as refused:
                 throttled_s += RETRY_S if refused.reason == "THROTTLED" else 0

@@ -30,6 +30,8 @@ _DEAD_LETTERS_S = 2.0  # A deletion waits this long for them.
 class BrokerCall:
     """Is the Call of work that no client has asked for."""
 
+    restricted_user = ""
+
     def time_remaining(self) -> None:
         return None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from node.log.read.budget import BudgetShare, ReadBudget
+from node.log.read.budget import STALLED_S, BudgetShare, ReadBudget
 from tests.simulation.loop import run_simulation
 
 
@@ -32,5 +32,27 @@ def test_who_does_not_use_its_turn_holds_up_nobody() -> None:
         assert not stuck.has_room(), "it waits again"
         last.close()
         assert woken == ["stuck", "last", "stuck"]
+
+    run_simulation(scenario, seed=1)
+
+
+def test_a_user_that_waits_for_its_own_budget_loses_only_its_own_stalled_readers() -> None:
+    async def scenario(_random: Random) -> None:
+        budget, dropped = ReadBudget(100), []
+        stalled, waiting, other = (
+            BudgetShare(
+                budget, wake=lambda: None, drop=lambda user=user: dropped.append(user), user=user
+            )
+            for user in ("greedy", "greedy", "modest")
+        )
+        (buffer := stalled.part(lambda: None)).hold(500)
+        assert not waiting.has_room()
+        assert other.has_room()
+        other.hold(5)
+        await asyncio.sleep(STALLED_S + 2)
+        assert dropped == ["greedy"]
+        buffer.close()
+        assert waiting.has_room()
+        assert (budget.bytes, budget.excess_bytes) == (5, 0)
 
     run_simulation(scenario, seed=1)

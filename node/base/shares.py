@@ -6,12 +6,13 @@ every client while authentication is disabled.
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from node.api.auth.permissions import Principal
 from node.base.rate_limit import throttled
+from node.base.rpc.errors import RequestRefused
 
 
 class UserShares:
@@ -51,29 +52,54 @@ class UserShares:
         )
 
 
-class Slots:
-    """Keeps a tenth of a number of connections or calls from any one authenticated user."""
+def user_part(limit: int) -> int:
+    """Returns how much of a configured limit one restricted user may take."""
+    return max(1, limit * 9 // 10)
 
-    def __init__(self, setting: str, count: int) -> None:
+
+class Slots:
+    """Keeps a tenth of a configured limit, such as on calls or bytes, from any one restricted user.
+
+    The empty user stands for root, anonymous clients and the broker itself, which have no share.
+    """
+
+    def __init__(self, setting: str, count: int, *, retry_s: float = 1.0) -> None:
         """A count of 0 is no limit."""
         self._setting = setting
-        self._taken = UserShares(max(1, count * 9 // 10) if count else sys.maxsize)
+        self._retry_s = retry_s
+        self._taken = UserShares(user_part(count) if count else sys.maxsize)
+        self._given = asyncio.Event()
+        self.add = self._taken.add  # Unlike `take`, this may exceed the share.
+
+    def fits(self, user: str, amount: int = 1) -> bool:
+        """Any amount fits while the user holds nothing, so that no request is too large."""
+        return not user or user not in self._taken.held or self._taken.fits_share(user, amount)
 
     @contextmanager
-    def taken(self, principal: Principal) -> Iterator[None]:
-        self.take(principal)
+    def taken(self, user: str, amount: int = 1) -> Iterator[None]:
+        self.take(user, amount)
         try:
             yield
         finally:
-            self.give(principal)
+            self.give(user, amount)
 
-    def take(self, principal: Principal) -> None:
-        """Raises RequestRefused if the principal may take no further slot."""
-        if not (principal.is_unrestricted or self._taken.fits_share(principal.name)):
-            most = self._taken.user_max
-            text = f"{principal.name} has reached {most}, one user's share of {self._setting}"
-            raise throttled(text, 1.0, (self._setting, most))
-        self._taken.add(principal.name, 1)
+    def take(self, user: str, amount: int = 1) -> None:
+        """Raises RequestRefused THROTTLED unless the amount fits."""
+        if not self.fits(user, amount):
+            raise self.refusal(user)
+        self.add(user, amount)
 
-    def give(self, principal: Principal) -> None:
-        self._taken.add(principal.name, -1)
+    def refusal(self, user: str) -> RequestRefused:
+        most = self._taken.user_max
+        text = f"{user} has reached {most}, one user's share of {self._setting}"
+        return throttled(text, self._retry_s, (self._setting, most))
+
+    def give(self, user: str, amount: int = 1) -> None:
+        self.add(user, -amount)
+        if user:
+            self._given.set()
+
+    async def given(self) -> None:
+        """Returns after the next `give` of any user."""
+        self._given.clear()
+        await self._given.wait()
