@@ -61,12 +61,14 @@ def _refusal(data: bytes) -> Reason | None:
 
 def _split(data: bytes) -> list[batches.PartitionShare]:
     try:
-        return batches.split_by_partition(
-            data,
-            hash_slots=16,
-            partition_of_slot=lambda slot: slot % 3,
-            keyless_partition=0,
-            uncompressed_bytes_max=_BYTES_MAX,
+        return completed(
+            batches.split_by_partition(
+                data,
+                hash_slots=16,
+                partition_of_slot=lambda slot: slot % 3,
+                keyless_partition=0,
+                uncompressed_bytes_max=_BYTES_MAX,
+            )
         )
     except BatchRefused:
         return []

@@ -63,12 +63,14 @@ def _compressed(frame: bytes, announced_bytes: int) -> bytes:
 def _produce(batch: bytes, *, has_partition: bool) -> None:
     parts = [batch]
     if not has_partition:
-        shares = split_by_partition(
-            batch,
-            hash_slots=2,
-            partition_of_slot=lambda slot: slot,
-            keyless_partition=0,
-            uncompressed_bytes_max=_LIMITS.batch_bytes_max,
+        shares = completed(
+            split_by_partition(
+                batch,
+                hash_slots=2,
+                partition_of_slot=lambda slot: slot,
+                keyless_partition=0,
+                uncompressed_bytes_max=_LIMITS.batch_bytes_max,
+            )
         )
         parts = [bytes(share.batch) for share in shares]
     for part in parts:

@@ -164,6 +164,21 @@ async def largest_message_to_many_queues(node: ProbedNode) -> str:
     return await _sent(stream, b"fan0", _message(b"", b"", bytes(16_000_000), b"amq.fanout"))
 
 
+async def largest_dead_letter(node: ProbedNode) -> str:
+    arguments = _short(b"x-message-ttl") + b"b\1" + _short(b"x-dead-letter-exchange") + b"S\0\0\0\0"
+    arguments += _short(b"x-dead-letter-routing-key") + b"S" + _long(b"dead")
+    stream = await _opened(node)
+    await _sent(stream, b"dead", b"")
+    stream[1].write(_declare(b"dying", arguments) + _message(b"dying", b"", bytes(16_000_000)))
+    return await _consumed(node, b"dead", 1)
+
+
+async def largest_message_in_a_transaction(node: ProbedNode) -> str:
+    message = _message(b"committed", b"", bytes(16_000_000))
+    transaction = _method(1, 90, 10) + message + _method(1, 90, 20)
+    return await _sent(await _opened(node), b"committed", transaction)
+
+
 async def smallest_messages(node: ProbedNode) -> str:
     messages = (_message(b"small", _short(b"%x" % n) + b"V") for n in range(30_000))
     await _sent(await _opened(node), b"small", b"".join(messages))

@@ -19,7 +19,7 @@ _CONNECTIONS = 200
 _BYTES = 32_000
 _SASL_HANDSHAKE, _API_VERSIONS, _SASL_AUTHENTICATE = 17, 18, 36
 _HEADER = {"alg": "RS512", "kid": "key"}
-_NESTED = [[]] * 7_500
+_NESTED: list[object] = [[]] * 7_500
 _MODULUS = b"\xff" * 512
 
 

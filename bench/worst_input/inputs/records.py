@@ -73,6 +73,11 @@ async def largest_record(node: ProbedNode) -> str:
     return await _send(node, "largest", data)
 
 
+async def largest_record_with_priority_and_id(node: ProbedNode) -> str:
+    record = field(2, bytes(_BYTES)) + field(6, b"id") + b"\x38\x01"
+    return await _send(node, "largest-scheduled", batch(field(1, record), 1))
+
+
 async def most_headers(node: ProbedNode) -> str:
     record = field(1, field(4, field(1, b"h" * 51)) * 1_000)
     return await _send(node, "most-headers", batch(record * 300, 300))

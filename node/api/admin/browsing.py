@@ -182,8 +182,8 @@ async def _is_wanted(
     if selector is not None:
         # A waiting record is judged as it would be for its next delivery.
         count = shown.delivery_count + (shown.state != pb.RECORD_STATE_LEASED)
-        is_selected = selector.selects(values := selector_lookup(record, count))
-        await pace.spend(values.spent_us)
+        is_selected = selector.selects(fields := selector_lookup(record, count))
+        await pace.spend(fields.spent_us)
         if not is_selected:
             return False
     if len(body) <= _RECORD_BYTES_MAX:

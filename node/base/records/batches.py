@@ -32,6 +32,7 @@ from quorumq.v1 import records_pb2
 RECORD_OVERHEAD_BYTES = 16
 # Of a request without partition. Each is looked at, and has a result of its own: 2 µs for either.
 SPLIT_RECORDS_MAX = 10_000
+_STEP_RECORDS = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,7 @@ def split_by_partition(
     partition_of_slot: Callable[[int], int],
     keyless_partition: int,
     uncompressed_bytes_max: int,
-) -> list[PartitionShare]:
+) -> Steps[list[PartitionShare]]:
     """Where the records of a request without partition belong: by key, else by dedup_id, else
     `keyless_partition`, which the caller draws once per request. Shares come in order of partition,
     each keeps the request's order. Raises BatchRefused when the batch cannot be parsed, or has more
@@ -90,6 +91,8 @@ def split_by_partition(
         )
     places: dict[int, list[int]] = {}
     for place, record in enumerate(opened.records.records):
+        if place % _STEP_RECORDS == 1:
+            yield _STEP_RECORDS
         try:
             fields = wire.MergedRecords.FromString(record)
         except DecodeError as error:
@@ -105,9 +108,10 @@ def split_by_partition(
     if len(places) <= 1:
         whole = next(iter(places), keyless_partition)
         return [PartitionShare(whole, batch, range(opened.record_count))]
-    shares = [
-        PartitionShare(p, select_records(opened, places[p]), places[p]) for p in sorted(places)
-    ]
+    shares = []
+    for partition, own in sorted(places.items()):
+        yield len(own)
+        shares.append(PartitionShare(partition, select_records(opened, own), own))
     # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
     opened.records.ClearField("records")
     refuse_unknown(opened.records, "of the record list", opened.records.ByteSize())

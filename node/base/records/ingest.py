@@ -184,6 +184,7 @@ def ingest_steps(
             parts.append(partial(parse, wire.OpaqueRecordList, run.text))
             records = parse(wire.MergedRecordList, run.text)
             yield from check.add(run.text, records, parts[-1], run.record_count)
+        yield 0
     if append.features & SCHEDULED:
         append.columns = yield from _columns(parts, count)
     return append, check.dedup_ids or ()
@@ -290,7 +291,7 @@ class _RecordCheck:
             raise _not_enabled("protocol_data", problem)
         content.ClearField("protocol_data")
         dedup_ids: Sequence[bytes] = ()
-        if content.ByteSize():  # Plain records have nothing else.
+        if content.headers or content.ByteSize():  # Plain records have nothing else.
             yield _step_us(text)
             refuse_unknown(content, "of a record", len(text))
             yield _step_us(text)
@@ -298,7 +299,7 @@ class _RecordCheck:
                 self.header_count += len(content.headers)
                 _check_header_count(self.header_count)
                 yield from _check_headers(content, opaque, text)
-            dedup_ids = self._check_features(content, opaque, has_protocol_data)
+            dedup_ids = self._check_features(content, opaque, count, has_protocol_data)
         if dedup_ids or self.dedup_ids:
             self.dedup_ids += [b""] * (self.count - len(self.dedup_ids))
             self.dedup_ids += dedup_ids or [b""] * count
@@ -326,7 +327,7 @@ class _RecordCheck:
                 raise BatchRefused(Reason.BATCH_TOO_LARGE, f"the batch has {sized}")
 
     def _check_features(
-        self, content: wire.MergedRecords, opaque: Opaque, has_protocol_data: bool
+        self, content: wire.MergedRecords, opaque: Opaque, count: int, has_protocol_data: bool
     ) -> Sequence[bytes]:
         """Returns the dedup ids, if any record has one."""
         append, limits = self.append, self.limits
@@ -338,6 +339,8 @@ class _RecordCheck:
             append.features |= _required("dedup_id", limits)
         is_adapted = has_protocol_data or not limits.checks_headers
         append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
+        if has_ids and count == 1:  # This saves four copies of a large record.
+            return [content.dedup_id[-1].encode()]
         return _dedup_ids(opaque) if has_ids else ()
 
     def _note_created(self, timestamps: list[int], count: int) -> None:
@@ -569,7 +572,13 @@ def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
     for opaque in parts:
         # The merged view also accepts packed lists and both members of a oneof. A round trip
         # through the public message leaves what a consumer sees, which is one value per column.
-        public = parse(records_pb2.RecordList, opaque().SerializeToString())
+        data = opaque().SerializeToString()
+        if is_large := len(data) > QUICK_BYTES:
+            yield _step_us(data)
+        public = parse(records_pb2.RecordList, data)
+        for one in public.records if is_large else ():  # These would be copied ten more times.
+            for unused in ("key", "value", "headers", "protocol_data"):
+                one.ClearField(unused)
         public.DiscardUnknownFields()
         records = parse(wire.OpaqueRecordList, public.SerializeToString()).records
         padded = wire.OpaqueRecordList(records=[_ZEROS + record for record in records])

@@ -15,6 +15,7 @@ from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
 from node.base.counters import NodeCounters
+from node.base.records.batches import batch_of
 from node.base.records.deaths import add_death, cycle_queues
 from node.base.records.delay_header import delayed_copy
 from node.base.records.headers import remove_headers
@@ -26,7 +27,6 @@ from node.base.work.budget import BYTES_PER_US, RECORD_US
 from node.delivery.dead_letters.letters import (
     BATCH_BYTES,
     BATCH_RECORDS,
-    batch_of,
     retry_after_s,
 )
 from node.delivery.dead_letters.routes import (

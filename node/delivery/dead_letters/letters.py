@@ -19,7 +19,6 @@ from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import consume_pb2 as pb
-from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
 
 # A command holds this much, and at least one record.
@@ -130,12 +129,6 @@ def numbered_by(router: PartitionRouter, local: LocalReplica, topic: Topic) -> s
 
 def retry_after_s(failures: int) -> float:
     return backoff_s(failures, 2 * RETRY_S, _RETRY_S_MAX)
-
-
-def batch_of(records: Sequence[bytes]) -> bytes:
-    return wire.OpaqueRecordBatch(
-        record_count=len(records), records=wire.OpaqueRecordList(records=records)
-    ).SerializeToString()
 
 
 async def store_once(

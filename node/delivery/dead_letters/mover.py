@@ -18,7 +18,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.counters import NodeCounters
-from node.base.records.batches import records_of
+from node.base.records.batches import batch_of, records_of
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -26,7 +26,6 @@ from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_le
 from node.delivery.dead_letters.letters import (
     BATCH_BYTES,
     BATCH_RECORDS,
-    batch_of,
     encoded,
     numbered_by,
     retry_after_s,

@@ -23,15 +23,15 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
-from node.base.records.batches import records_of
-from node.base.records.ingest import BYTES_LIMIT, FEATURES, SCHEDULED, ingest
+from node.base.records.batches import batch_of, records_of
+from node.base.records.ingest import BYTES_LIMIT, FEATURES, SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import in_turns
 from node.delivery.dead_letters.letters import (
     LIMITS,
     RETURN_PREFIX,
     Letter,
-    batch_of,
     numbered_by,
     store_once,
     without_letter,
@@ -350,7 +350,7 @@ class Redriver:
         await self._router.ensure_machine_version(local, features.QUEUES)
         if local.store.machine.queues.get(subscription_id) is None:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
-        append, _ = ingest(request.batch, LIMITS, has_producer=False)
+        append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))
         # The records are delivered at once, regardless of their former delay or time to live.
         columns = command_pb2.Columns.FromString(append.columns)
         kept = command_pb2.Columns(subscription_id=subscription_id, priorities=columns.priorities)

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from cluster import features
-from node.base.records.batches import records_of
-from node.base.records.ingest import BYTES_LIMIT, SCHEDULED, ingest
+from node.base.records.batches import batch_of, records_of
+from node.base.records.ingest import BYTES_LIMIT, SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.letters import LIMITS, batch_of, store_once
+from node.base.work.steps import in_turns
+from node.delivery.dead_letters.letters import LIMITS, store_once
 from node.log.produce.overflow import AppendGate, overflow_of
 from node.partition.commands import ADDRESSED, Append, DeadLetterOrigin
 from node.partition.offset_bits import bytes_of, lowest, offsets_of
@@ -81,7 +82,7 @@ class LetterStore:
         await self._router.ensure_machine_version(local, version)
         if not origin.bits:
             # A dead-letter topic delivers at once and in order, whatever the records ask for.
-            append, _ = ingest(request.batch, LIMITS, has_producer=False)
+            append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))
             append.features, append.columns = append.features & ~SCHEDULED, b""
             append.origin = origin
             return await store_once(self._router, local, append, self._disk)
@@ -99,7 +100,7 @@ class LetterStore:
         """Stores the routed letters that are new and fit. Returns how many did not fit."""
         refused, fitting = 0, origin.bits.bit_count()
         while bits := origin.bits & ~refused & ~local.store.machine.origins.stored(origin):
-            append = _append(request, origin, lowest(bits, min(fitting, bits.bit_count())))
+            append = await _append(request, origin, lowest(bits, min(fitting, bits.bit_count())))
             fitting = bits.bit_count()
             try:
                 await store_once(self._router, local, append, self._disk, self._gate)
@@ -114,14 +115,14 @@ class LetterStore:
         return refused.bit_count()
 
 
-def _append(request: pb.DeadLettersRequest, origin: DeadLetterOrigin, bits: int) -> Append:
+async def _append(request: pb.DeadLettersRequest, origin: DeadLetterOrigin, bits: int) -> Append:
     """Returns the command that stores some of the request's routed letters."""
     batch = request.batch
     if bits != origin.bits:
         records: Sequence[bytes] = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
         by_place = dict(zip(offsets_of(0, origin.bits), records, strict=True))
         batch = batch_of([by_place[place] for place in offsets_of(0, bits)])
-    append, _ = ingest(batch, LIMITS, has_producer=False)
+    append, _ = await in_turns(ingest_steps(batch, LIMITS, has_producer=False))
     append.origin, append.partition_epoch = replace(origin, bits=bits), request.partition_epoch
     if request.addressee:
         append.features |= ADDRESSED

@@ -6,12 +6,12 @@ subscription without taking a lease must therefore apply these rules.
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 
 from node.base.filters.cel import record_filter
 from node.base.filters.records import record_predicate
 from node.base.filters.subjects import matches_subject
+from node.base.work.runners import WorkPace
 from node.base.work.steps import in_turns
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.model import Subscription
@@ -21,7 +21,7 @@ from quorumq.v1.messaging_pb2 import StartPosition
 from quorumq.v1.records_pb2 import Record
 
 # The work for a record is at most proportional to the length of the filters times its own size.
-_WORK_PER_TURN = 2_000_000
+_WORK_PER_US = 500
 _RECORD_OVERHEAD_BYTES = 200
 
 
@@ -40,17 +40,14 @@ class PacedFilter:
         self._settings = settings
         self._length = len(settings.subject_filter) + len(settings.filter) + len(settings.selector)
         self._other_settings = replace(settings, filter="")
-        self._work = 0
+        self._pace = WorkPace()
         self.is_empty = not self._length
 
     async def excludes(self, body: bytes) -> bool:
         """Takes a serialized record."""
         if self.is_empty:
             return False
-        self._work += self._length * (len(body) + _RECORD_OVERHEAD_BYTES)
-        if self._work > _WORK_PER_TURN:
-            self._work = 0
-            await asyncio.sleep(0)
+        await self._pace.spend(self._length * (len(body) + _RECORD_OVERHEAD_BYTES) // _WORK_PER_US)
         record, settings = Record.FromString(body), self._settings
         if settings.filter and not await in_turns(record_filter(settings.filter).steps(record)):
             return True

@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from cluster.api import RandomSource
-from node.base.records.batches import batch_of, records_of, split_by_partition
+from node.base.records.batches import PartitionShare, batch_of, records_of, split_by_partition
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.work.steps import Steps, completed
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.split_answer import Answer, combined_answer
 from node.store.metadata.partition_router import PartitionRouter, growth_unfinished, topic_deleted
@@ -115,20 +116,27 @@ class KeyedRequests:
             topic = self._router.catalog.topic(topic.number) or topic
         return topic
 
-    def split(self, request: KeyedRequest) -> KeyedShares:
-        """Splits the whole request, or else its stale records. Raises RequestRefused."""
-        topic, batch, stale = request.topic, request.batch, sorted(request.stale)
-        try:
-            if stale:
-                records = records_of(bytes(batch), uncompressed_bytes_max=BYTES_LIMIT)
-                batch = batch_of([records[place] for place in stale])
-            shares = split_by_partition(
+    def splitting(self, topic: Topic, batch: bytes | memoryview) -> Steps[list[PartitionShare]]:
+        yield 0  # Large batches take turns before they are expanded.
+        return (
+            yield from split_by_partition(
                 batch,
                 hash_slots=topic.hash_slots,
                 partition_of_slot=topic.partition_of_slot,
                 keyless_partition=self._random.randrange(0, topic.partitions),
                 uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
             )
+        )
+
+    def split(self, request: KeyedRequest, shares: Sequence[PartitionShare] = ()) -> KeyedShares:
+        """Splits the whole request, or else its stale records, unless the caller has `shares`
+        from `splitting`. Raises RequestRefused."""
+        topic, batch, stale = request.topic, request.batch, sorted(request.stale)
+        try:
+            if stale:
+                records = records_of(bytes(batch), uncompressed_bytes_max=BYTES_LIMIT)
+                batch = batch_of([records[place] for place in stale])
+            shares = shares or completed(self.splitting(topic, batch))
         except Exception as error:
             raise refused_of(error) from error
         request.stale = []

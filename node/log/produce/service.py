@@ -7,10 +7,10 @@ the send queue of each partition (send_queue.py).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from cluster import features
 from cluster.api import RandomSource
@@ -19,6 +19,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.config import default_of
 from node.base.counters import NodeCounters
+from node.base.records.batches import PartitionShare
 from node.base.records.ingest import (
     ENVELOPE_BYTES_MAX,
     NUMBER_MAX,
@@ -30,7 +31,7 @@ from node.base.rpc.call import HOLD_S, Deadline, Send
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
 from node.base.rpc.produce_request import ReceivedProduce
 from node.base.shares import Slots
-from node.base.work.steps import reporting
+from node.base.work.steps import Steps, reporting
 from node.log.produce.batch import Budget, ProducedBatch
 from node.log.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.log.produce.links import Links
@@ -60,6 +61,9 @@ class ProduceLimits:
     node_bytes_max: int = default_of("inflight_bytes_max")
     connection_bytes_max: int = default_of("connection_inflight_bytes_max")
     connection_requests_max: int = default_of("connection_inflight_requests_max")
+
+
+T = TypeVar("T")
 
 
 class ProduceService:
@@ -115,12 +119,13 @@ class ProduceService:
         """Stores one batch, which counts toward the share of `user`. Raises RequestRefused."""
         loop = asyncio.get_running_loop()
         begun_at = loop.time()
-        topic = await self._topic(received, deadline)
+        topic, shares = await self._topic(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
         size = len(received.batch or b"")
         batches = self._batches(
             received,
             topic,
+            shares,
             answer=partial(_resolve, answered),
             finished=partial(self._give, size, user) if user else partial(self._budget.give, size),
             begun_at=begun_at,
@@ -155,11 +160,12 @@ class ProduceService:
             await self._router.ensure_cluster_version(features.TRANSACTIONS)
             received.request.producer.transaction = codec.encode_transaction(transaction)
         begun_at, size = loop.time(), len(received.batch or b"")
-        topic = await self._topic(received, deadline)
+        topic, shares = await self._topic(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
         batches = self._batches(
             received,
             topic,
+            shares,
             answer=partial(_resolve, answered),
             finished=partial(self._give, size, user) if user else partial(self._budget.give, size),
             begun_at=begun_at,
@@ -327,13 +333,14 @@ class ProduceService:
         try:
             if admit is not None and (checks := admit(received)) is not None:
                 await checks
+            shares: Sequence[PartitionShare] = ()
             topic, version = None, self._router.catalog.version
             key = request.topic, request.topic_id, request.producer.producer_id
             has_partition = request.HasField("partition")
             if has_partition and session.catalog_version == version:
                 topic = session.topics.get(key)
             if topic is None or request.partition >= topic.partitions:
-                topic = await self._topic(received, Deadline(HOLD_S))
+                topic, shares = await self._topic(received, Deadline(HOLD_S))
                 if session.catalog_version != version or len(session.topics) > _STREAM_TOPICS_MAX:
                     session.topics, session.catalog_version = {}, version
                 session.topics[key] = topic
@@ -342,6 +349,7 @@ class ProduceService:
             batches = self._batches(
                 received,
                 topic,
+                shares,
                 answer=answer,
                 finished=partial(self._finished, session, pending, user),
                 begun_at=begun_at,
@@ -374,8 +382,11 @@ class ProduceService:
         self._budget.give(size)
         self.shares.give(user, size)
 
-    async def _topic(self, received: ReceivedProduce, deadline: Deadline) -> Topic:
-        """Returns the request's topic once the request may be queued. Raises RequestRefused."""
+    async def _topic(
+        self, received: ReceivedProduce, deadline: Deadline
+    ) -> tuple[Topic, Sequence[PartitionShare]]:
+        """Returns the request's topic once the request may be queued, and its shares if
+        splitting it is costly. Raises RequestRefused."""
         request = received.request
         topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
         # Invented ids are rejected. After a high id has expired in a partition, that partition
@@ -388,18 +399,27 @@ class ProduceService:
         if request.HasField("partition"):
             if request.partition >= topic.partitions:
                 topic = await self._router.with_partition(topic, request.partition, deadline)
-            return topic
-        if received.batch is not None:
-            await self.check_size(received.batch, settings_of(topic).limits.batch_bytes_max)
-        return await self._keyed.admit(topic, deadline)
+            return topic, ()
+        batch = received.batch or b""
+        is_large = await self.check_size(batch, settings_of(topic).limits.batch_bytes_max)
+        topic = await self._keyed.admit(topic, deadline)
+        return topic, await self._paced(self._keyed.splitting(topic, batch)) if is_large else ()
 
-    async def check_size(self, batch: bytes | memoryview, bytes_max: int) -> None:
-        """Raises RequestRefused unless a client's batch can be parsed without a long stall."""
+    async def check_size(self, batch: bytes | memoryview, bytes_max: int) -> bool:
+        """Returns whether a client's batch is large. Raises RequestRefused unless it can be parsed
+        without a long stall."""
         try:
-            if is_costly(batch):
-                result: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                self.pace(reporting(check_size(batch, bytes_max), result))
-                await result
+            if is_large := is_costly(batch):
+                await self._paced(check_size(batch, bytes_max))
+        except BatchRefused as error:
+            raise refused_of(error) from error
+        return is_large
+
+    async def _paced(self, steps: Steps[T]) -> T:
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self.pace(reporting(steps, result))
+        try:
+            return await result
         except BatchRefused as error:
             raise refused_of(error) from error
 
@@ -407,6 +427,7 @@ class ProduceService:
         self,
         received: ReceivedProduce,
         topic: Topic,
+        shares: Sequence[PartitionShare],
         *,
         answer: Answer,
         finished: Callable[[], None],
@@ -455,7 +476,7 @@ class ProduceService:
             finished=finished,
             begun_at=begun_at,
         )
-        return self._keyed.split(keyed)
+        return self._keyed.split(keyed, shares)
 
     def _full_budget(
         self, batches: list[ProducedBatch], size: int, user: str

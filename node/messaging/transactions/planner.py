@@ -8,9 +8,10 @@ from collections.abc import Iterator, Sequence
 from cluster.api import RandomSource
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, batch_of
 from node.base.records.delay_header import delayed_copy
-from node.base.records.ingest import BatchRefused, ingest
+from node.base.records.ingest import BatchRefused, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
+from node.base.work.steps import in_turns
 from node.delivery.transaction_inputs import acks_by_partition
 from node.log.read.positions import PositionService
 from node.messaging.queues.refused_copies import RefusedCopies
@@ -93,7 +94,7 @@ class StepPlanner:
                 if batch.is_copy and refused.reason == "TOPIC_NOT_FOUND":
                     continue
                 raise
-            work.split(topic, batch.data, is_copy=batch.is_copy)
+            await work.split(topic, batch.data, is_copy=batch.is_copy)
         return work
 
     async def _add_records(
@@ -108,7 +109,7 @@ class StepPlanner:
             self._router.group_id(topic, records.partition)
             work.add(PlannedBatch(topic, records.partition, data, is_keyed=False))
         else:
-            work.split(topic, data)
+            await work.split(topic, data)
 
     async def _add_acks(
         self, work: StepWork, acks: messaging.AckRequest, deadline: Deadline
@@ -167,12 +168,13 @@ class StepPlanner:
             for run in _runs(of_topic, settings_of(topic).limits.batch_bytes_max):
                 records = tuple(record for _, record in run)
                 batch = shared.get(records) or shared.setdefault(records, batch_of(records))
-                if _refusal(topic, batch) is None:
-                    work.split(topic, batch, is_copy=True)
+                if await _refusal(topic, batch) is None:
+                    await work.split(topic, batch, is_copy=True)
                 else:
                     for place, record in run:
-                        if (refused := _refusal(topic, alone := batch_of([record]))) is None:
-                            work.split(topic, alone, is_copy=True)
+                        alone = batch_of([record])
+                        if (refused := await _refusal(topic, alone)) is None:
+                            await work.split(topic, alone, is_copy=True)
                         else:
                             refusals.setdefault(place, []).append((topic, refused))
                 await asyncio.sleep(0)
@@ -204,9 +206,9 @@ def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tupl
     yield copies[first:]
 
 
-def _refusal(topic: Topic, batch: bytes) -> RequestRefused | None:
+async def _refusal(topic: Topic, batch: bytes) -> RequestRefused | None:
     try:
-        ingest(batch, settings_of(topic).limits, has_producer=False)
+        await in_turns(ingest_steps(batch, settings_of(topic).limits, has_producer=False))
     except BatchRefused as error:
         return refused_of(error)
     return None

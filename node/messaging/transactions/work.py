@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from cluster.api import RandomSource
 from node.base.records.batches import split_by_partition
+from node.base.records.ingest import is_costly
 from node.base.rpc.call import Deadline
+from node.base.work.steps import completed, in_turns
 from node.messaging.routing.copies import RoutedMessage
 from node.partition.commands import PositionCommit, TransactionRef
 from node.partition.queues.turn import QueueAcks
@@ -82,20 +84,21 @@ class StepWork:
         self.of(batch.topic.group_ids[batch.partition]).batches.append(batch)
         self.size += len(batch.data)
 
-    def split(self, topic: Topic, data: bytes | memoryview, *, is_copy: bool = False) -> None:
+    async def split(self, topic: Topic, data: bytes | memoryview, *, is_copy: bool = False) -> None:
         """Adds a batch whose records go to the partitions of their keys. Raises BatchRefused."""
         if topic.partitions == 1:
             self.add(PlannedBatch(topic, 0, data, True, is_copy))
             return
         if topic.number not in self._keyless:
             self._keyless[topic.number] = self._random.randrange(0, topic.partitions)
-        for share in split_by_partition(
+        steps = split_by_partition(
             data,
             hash_slots=topic.hash_slots,
             partition_of_slot=topic.partition_of_slot,
             keyless_partition=self._keyless[topic.number],
             uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
-        ):
+        )
+        for share in await in_turns(steps) if is_costly(data) else completed(steps):
             self.add(PlannedBatch(topic, share.partition, share.batch, True, is_copy))
 
     def phases(self) -> list[dict[int, PartitionWork]]:

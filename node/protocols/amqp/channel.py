@@ -205,7 +205,7 @@ class AmqpChannel:
         if not message.missing_bytes and self._partial is message:
             self._partial = None
             self.is_direct = self.task is None and self._phase < _RELEASED
-            body = message.body_size if message.is_too_large else bytes(message.body)
+            body = message.body_size if message.is_too_large else message.whole_body()
             self._submit((message.method, message.properties, body))
             # A body that has to wait is counted first, so that its memory stays reserved.
             self._release_partial(message)

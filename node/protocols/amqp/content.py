@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import cast
+
+from node.base.work.budget import LARGE_BYTES
 from node.protocols.amqp.errors import AmqpError, ReplyCode, frame_error
 from node.protocols.amqp.frames import BASIC_CLASS, BODY_FRAME, CONTENT_HEAD, HEADER_FRAME
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
@@ -24,6 +27,10 @@ class PartialMessage:
     @property
     def is_too_large(self) -> bool:
         return self.body_size > MESSAGE_BYTES_MAX
+
+    def whole_body(self) -> bytes:
+        """A large body is not copied, because it is only joined into a record or frames."""
+        return bytes(self.body) if self.body_size < LARGE_BYTES else cast("bytes", self.body)
 
     def add(self, kind: int, payload: bytes) -> None:
         """Takes the next frame of the channel. Raises AmqpError."""

@@ -46,11 +46,11 @@ def frame(kind: int, channel: int, payload: bytes) -> bytes:
 
 def content_frames(channel: int, properties: bytes, body: bytes, frame_max: int) -> bytes:
     """Returns the header frame and the body frames. `properties` starts with the property flags."""
-    parts = [
+    parts: list[bytes | memoryview] = [
         frame(HEADER_FRAME, channel, CONTENT_HEAD.pack(BASIC_CLASS, 0, len(body)) + properties)
     ]
     step = frame_max - FRAME_OVERHEAD
     for start in range(0, len(body), step):
-        piece = body[start : start + step]
+        piece = memoryview(body)[start : start + step]
         parts += FRAME_HEAD.pack(BODY_FRAME, channel, len(piece)), piece, FRAME_END
     return b"".join(parts)

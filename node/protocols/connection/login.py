@@ -105,8 +105,9 @@ class Login:
             self._scram = await self._turns.call(partial(ScramExchange, mechanism, message))
             return await self._callers.challenge(self._scram)
         else:
-            credentials, answer = await self._turns.call(partial(self._scram.finish, message))
-            if not credentials.verifier and self.auth_mode is AuthMode.DISABLED:
+            proof, answer = await self._turns.call(partial(self._scram.finish, message))
+            credentials = proof
+            if not proof.verifier and self.auth_mode is AuthMode.DISABLED:
                 raise RequestRefused("UNAUTHENTICATED", "authentication is disabled; omit SASL")
         await self.complete(credentials)
         return answer

@@ -6,6 +6,7 @@ import pytest
 
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.transactions import buffer as transaction_buffer
+from node.base.work.budget import LARGE_BYTES
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from tests.simulation.amqp.client import closes
@@ -219,3 +220,15 @@ def test_messages_that_are_costly_to_route_keep_their_order_and_have_a_limit(mon
 
     monkeypatch.setattr("node.api.exchanges.publishing.STEPS_MAX", 3_000)
     simulate(scenario)
+
+
+def test_large_bodies_keep_their_content_and_order():
+    async def scenario(cluster):
+        channel, sent = await confirming(cluster), [b"a", b"b" * LARGE_BYTES, b"c" * 9_000, b"d"]
+        await channel.declare("q")
+        for body in sent:
+            channel.publish("q", body)
+        assert await confirmed(channel, 4) == [True] * 4
+        assert await bodies(cluster, "q") == sent
+
+    simulate(scenario, nodes=1)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node.delivery.dead_letters.letters import batch_of as batch_of_bytes
+from node.base.records.batches import batch_of as batch_of_bytes
 from node.delivery.dead_letters.letters import encoded
 from node.partition.commands import Append
 from node.partition.machine import PartitionMachine

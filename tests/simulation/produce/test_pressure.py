@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from cluster import host
 from tests.simulation.cluster import SimCluster
 from tests.simulation.damage import replica_of
 from tests.simulation.loop import run_simulation
@@ -201,3 +202,16 @@ def test_r19_a_catch_up_waits_for_the_disk_of_its_reader(lacks: str) -> None:
         await cluster.close()
 
     run_simulation(scenario, seed=3)
+
+
+def test_postponed_flushes_store_each_record_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(random: Random) -> None:
+        cluster, group_id = await with_topic(random)
+        writers = [Writer(cluster, group_id, number) for number in (1, 2, 3)]
+        await asyncio.gather(*(writer.write(10) for writer in writers))
+        await agreed(cluster, group_id)
+        check_exactly_once(cluster, group_id, writers)
+        await cluster.close()
+
+    monkeypatch.setattr(host, "_LONG_TURN_BYTES", 0)
+    run_simulation(scenario, seed=1)

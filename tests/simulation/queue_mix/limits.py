@@ -10,6 +10,7 @@ import pytest
 
 from node.base.work import budget
 from node.delivery.dead_letters import mover
+from node.delivery.queue.leader import leader_link
 from node.delivery.queue.scheduling import (
     attached,
     classification,
@@ -51,7 +52,7 @@ LIMITS = {
         needs=("dead_letters",),
     ),
     "budget": Limit(
-        [(budget, "SLICE_US", 60), (budget, "ITERATION_US", 150)],
+        [(budget, "SLICE_US", 60), (budget, "ITERATION_US", 150), (leader_link, "SLICE_US", 0)],
         lambda planner: planner._reader.budget.is_exhausted and planner.plan.is_partial,
         needs=("filter",),
     ),

@@ -88,6 +88,19 @@ async def test_costly_connections_take_one_turn_per_iteration():
         await asyncio.sleep(0)
 
 
+async def test_parsing_in_tasks_takes_one_turn_per_iteration():
+    turns, done = InputTurns(count(step=0.02).__next__), []
+    calls = [asyncio.create_task(turns.call(lambda n=n: done.append(n))) for n in range(4)]
+    await asyncio.sleep(0)
+    calls.pop(1).cancel()
+    while len(done) < 3:
+        before = len(done)
+        await asyncio.sleep(0)
+        assert len(done) <= before + 1
+    await asyncio.gather(*calls)
+    assert done == [0, 2, 3]
+
+
 async def test_long_work_begins_at_once_and_then_runs_one_piece_at_a_time():
     turns, done = InputTurns(count(step=0.004).__next__), []
 

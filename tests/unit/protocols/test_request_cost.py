@@ -1,17 +1,24 @@
 """Checks the steps in which large gRPC requests are counted and large JSON is encoded."""
 
 import json
+from base64 import b64encode
 
 import pytest
 
+from node.base.records.batches import batch_of
 from node.base.records.deaths import parse_deaths
+from node.base.records.ingest import BatchLimits, ingest
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import LARGE_BYTES
 from node.base.work.steps import completed
+from node.protocols.activemq.stomp.frames import Version, frame_steps
 from node.protocols.grpc.request_size import check_request
 from node.protocols.http import json_output
+from node.protocols.sqs.messages import from_record
+from node.v1.command_pb2 import Columns
 from quorumq import methods
 from quorumq.v1.queues_pb2 import Death, DeathHistory
-from quorumq.v1.records_pb2 import Record
+from quorumq.v1.records_pb2 import Record, RecordBatch
 from quorumq.v1.routing_pb2 import PublishRequest
 from quorumq.v1.transactions_pb2 import TransactRequest
 
@@ -42,3 +49,19 @@ def test_a_made_up_death_history_is_not_parsed():
     assert len(parsed([Death(queue="q" * 200, routing_keys=["k" * 200] * 5)] * 100).deaths) == 100
     assert parsed([Death()] * 1_000) is None
     assert parsed([Death(routing_keys=[""] * 50_000)]) is None
+
+
+def test_a_large_record_gets_the_same_batch_and_columns():
+    record = Record(value=bytes(LARGE_BYTES), priority=3)
+    batch = batch_of([record.SerializeToString()])
+    assert batch == RecordBatch(record_count=1, records={"records": [record]}).SerializeToString()
+    append, _ = ingest(batch, BatchLimits(16 << 20, 16 << 20), has_producer=False)
+    assert Columns.FromString(append.columns) == Columns(priorities=b"\3")
+
+
+@pytest.mark.parametrize("size", [1, 400_001])
+def test_base64_in_pieces_has_the_same_result(size):
+    value = b"\xff" * size
+    frame = completed(frame_steps("MESSAGE", {"a": value}, b"", Version.V1_2))
+    assert frame == b"MESSAGE\na:%b\n\n\0\n" % b64encode(value)
+    assert completed(from_record(Record(value=value), "t", 0, 0)).message.body == b64encode(value)

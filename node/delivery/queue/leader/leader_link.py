@@ -33,6 +33,8 @@ FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
 
 _BURST_MESSAGES_MAX = 64  # The link then yields to the other tasks of the node.
+# The next batch is not read in the iterations that encode and write a large one.
+_SENDING_ITERATIONS = 3
 
 
 class LeaderLink:
@@ -260,11 +262,15 @@ class AttachedPartition:
     local: LocalReplica
     leader: QueueLeader
     consumer: AttachedConsumer
+    _pauses_due: int = 0
 
     async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
         """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
         consumer = self.consumer
         lease_id = consumer.next_lease()
+        while self._pauses_due:
+            self._pauses_due -= 1
+            await asyncio.sleep(0)
         while (lease := self.leader.queue.leases.get(lease_id)) is not None:
             budget = self.leader.reader.budget
             slice_end_us = budget.spent_us + SLICE_US
@@ -276,6 +282,7 @@ class AttachedPartition:
                 consumer.detach(refused_of(error))
                 return None
             if budget.spent_us >= slice_end_us:  # Passing a large batch on takes as long again.
+                self._pauses_due = _SENDING_ITERATIONS
                 await asyncio.sleep(0)
             return delivery
         return None

@@ -45,12 +45,14 @@ def values(batch: bytes) -> list[bytes]:
 
 
 def split(batch: bytes, partitions: int = 4, keyless: int = 0) -> list[batches.PartitionShare]:
-    return batches.split_by_partition(
-        batch,
-        hash_slots=partitions * 64,
-        partition_of_slot=lambda slot: slot % partitions,
-        keyless_partition=keyless,
-        uncompressed_bytes_max=BYTES_MAX,
+    return completed(
+        batches.split_by_partition(
+            batch,
+            hash_slots=partitions * 64,
+            partition_of_slot=lambda slot: slot % partitions,
+            keyless_partition=keyless,
+            uncompressed_bytes_max=BYTES_MAX,
+        )
     )
 
 

@@ -7,6 +7,7 @@ import zstandard
 
 from node.base.records.batches import first_created, split_by_partition
 from node.base.records.ingest import BatchLimits, BatchRefused, ingest
+from node.base.work.steps import completed
 from node.partition.commands import Reason
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
@@ -81,12 +82,14 @@ def test_a_batch_is_refused_alike_with_and_without_a_partition(defect: str) -> N
     with pytest.raises(BatchRefused) as whole:
         ingest(DEFECTIVE[defect], BatchLimits(), has_producer=False)
     with pytest.raises(BatchRefused) as split:
-        split_by_partition(
-            DEFECTIVE[defect],
-            hash_slots=2,
-            partition_of_slot=lambda slot: slot,
-            keyless_partition=0,
-            uncompressed_bytes_max=1_000,
+        completed(
+            split_by_partition(
+                DEFECTIVE[defect],
+                hash_slots=2,
+                partition_of_slot=lambda slot: slot,
+                keyless_partition=0,
+                uncompressed_bytes_max=1_000,
+            )
         )
     assert str(split.value) == str(whole.value)
     assert split.value.reason in (Reason.MALFORMED_BATCH, Reason.FEATURE_NOT_ENABLED)
