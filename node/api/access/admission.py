@@ -55,9 +55,10 @@ class Admission:
     ) -> None:
         self.mode = options.mode
         self.is_enabled = options.mode is not AuthMode.DISABLED
+        self.hides_names = self.is_enabled and options.hides_names
         self.catalog = access.catalog
         self.authorizer = Authorizer(access.catalog)
-        self.reply_rule = ReplyRule(access.catalog)
+        self.reply_rule = ReplyRule(access.catalog, hides_names=options.hides_names)
         self.quotas = PrincipalQuotas(access.catalog, counters)
         self.challenge = authenticator.challenge
         self._access = access

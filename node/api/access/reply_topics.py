@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, product
 
 from google.protobuf.message import DecodeError
 
@@ -56,6 +56,7 @@ _BLANKS = "".join(one for one in map(chr, range(0x3001)) if one <= " " or one.is
 # A URL or a mail address is never taken for a missing name.
 _PLAIN_NAME = re.compile(r"([A-Za-z0-9]{1,200}[._:-])[^@,?/]{0,200}(?<!\s)")
 _EXCHANGE_FORM = re.compile(r"(?:(?:direct|fanout|topic|headers)://)?[^/]+/(?!/)")
+_GENERATED = re.compile(r"(?:amq\.rabbitmq\.reply-to|temp-(?:queue|topic)://ID:)[^/]*")
 _AMQP, _KAFKA, _SQS = (WireProtocol[name].value for name in ("AMQP", "KAFKA", "SQS"))
 # These are bits of the first byte of AMQP's property flags. Each property before `reply_to` is
 # listed with the size of its length prefix and its fixed size.
@@ -71,10 +72,12 @@ class ReplyRule:
 
     Clients also send addresses that name nothing, as Celery does with every task, and those pass.
     To keep that from revealing which names exist, a missing name is treated like an existing one if
-    another name begins with the same word.
+    another name begins with the same word. That still reveals the word. With `hides_names`, every
+    address therefore needs a right, whatever exists.
     """
 
-    def __init__(self, catalog: TopicCatalog) -> None:
+    def __init__(self, catalog: TopicCatalog, *, hides_names: bool = False) -> None:
+        self._hides_names = hides_names
         self._catalog = catalog
         self._transient = TransientDirectory(catalog)
         self._directory = DestinationDirectory(catalog, QueueDirectory(catalog), self._transient)
@@ -96,13 +99,15 @@ class ReplyRule:
     ) -> tuple[Permission, ...]:
         # An AMQP or SQS responder resolves the address in the namespace of the request's queue.
         target = namespace_of(context.qualify(received.request.topic)) or context.namespace
-        for address, name in _readings(addresses):
-            for namespace in dict.fromkeys((context.namespace, target)):
-                for resource in self._resources(namespace, name, "topic" in address):
-                    if not self._may_use(resource, context):
-                        who, what = context.principal.name, address[:200]
-                        text = f"{who} lacks the right 'consume' on {what}, named in reply-to"
-                        raise denied(text)
+        namespaces = dict.fromkeys((context.namespace, target))
+        readings = list(_readings(addresses))  # This also limits the members of all addresses.
+        for address, namespace in product(addresses, namespaces) if self._hides_names else ():
+            if not all(self._is_granted(namespace, one, context) for one in address.split(",")):
+                raise _denial(address, context)
+        for (address, name), namespace in product(readings, namespaces):
+            for resource in self._resources(namespace, name, "topic" in address):
+                if not self._may_use(resource, context):
+                    raise _denial(address, context)
         return ()
 
     def of_settlements(
@@ -116,6 +121,22 @@ class ReplyRule:
         return self(
             ReceivedProduce(wire.ProduceRequest(topic=request.topic), batch_of(named)), context
         )
+
+    def _is_granted(self, namespace: str, member: str, context: RequestContext) -> bool:
+        """Returns whether the caller has a right on one meaning of a name, existing or not."""
+        name, _, options = member.strip(_BLANKS).partition("?")
+        if prefix := _JMS_PREFIX.match(name):
+            name = name[prefix.end() :]
+        if "/" in options:  # An AMQP responder may find an exchange in them.
+            return False
+        if not name or _GENERATED.fullmatch(name):
+            return True
+        exchange, _, key = name.split("://", 1)[-1].partition("/")
+        meanings = [name] if is_topic_name(name) else []
+        meanings += self._queue_resources(namespace, exchange or key, must_exist=True)
+        with suppress(RequestRefused):  # Nothing can have this name.
+            meanings.append(f"{namespace}/{escape(exchange or key)}")
+        return any(self._may_use(one, context) for one in meanings)
 
     def _may_use(self, resource: str, context: RequestContext) -> bool:
         if context.has(Permission(Action.CONSUME, resource, via_subscription=resource[-1] != "*")):
@@ -133,7 +154,7 @@ class ReplyRule:
             yield f"{namespace}/{word}{dot}*"
             name = name.partition(".>")[0]
         topic = name if "/" in name else f"{namespace}/{name}"
-        if self._catalog.topic_by_name(topic) is not None or self._hides(namespace, topic):
+        if self._catalog.topic_by_name(topic) is not None or self._is_near_topic(namespace, topic):
             yield topic
         yield from self._queue_resources(namespace, name)
         # The messages of a JMS client may go to one of these instead.
@@ -164,7 +185,7 @@ class ReplyRule:
         ):
             yield key
 
-    def _hides(self, namespace: str, topic: str) -> bool:
+    def _is_near_topic(self, namespace: str, topic: str) -> bool:
         """Returns whether the full name of a missing topic must pass for an existing one."""
         other, _, name = topic.partition("/")
         if not is_topic_name(topic):
@@ -190,6 +211,11 @@ def may_name_reply(record: bytes) -> bool:
     except DecodeError:
         return True
     return any(any(_hidden_addresses(data)) for data in columns.protocol_data)
+
+
+def _denial(address: str, context: RequestContext) -> RequestRefused:
+    who = context.principal.name
+    return denied(f"{who} lacks the right 'consume' on {address[:200]}, named in reply-to")
 
 
 def _readings(addresses: list[str]) -> Iterator[tuple[str, str]]:

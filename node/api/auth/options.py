@@ -47,6 +47,7 @@ class SecurityOptions:
     root_token_file: Path | None = None
     audit_file: Path | None = None
     oidc: OidcOptions | None = None
+    hides_names: bool = False
     calls_max: int = 0  # One user may take most of these. 0 is no limit.
 
     @classmethod
@@ -73,6 +74,7 @@ class SecurityOptions:
             root_token_file=config.auth_root_token_file,
             audit_file=config.audit_file,
             oidc=oidc if config.oidc_issuer else None,
+            hides_names=config.auth_hide_names,
             calls_max=config.calls_max,
         )
 

@@ -125,6 +125,7 @@ class DestinationApi:
         self._router = router
         self._catalog = router.catalog
         self._admission = admission
+        self.hides_names = admission.hides_names
         self._create_topic = admission.change(
             "CreateTopic", admin.topics.create_topic, CREATE_TOPIC
         )
@@ -164,6 +165,13 @@ class DestinationApi:
 
     def may_consume(self, topic: str, subscription: str | None, context: RequestContext) -> bool:
         return self._allows(context, Permission(Action.CONSUME, topic, subscription))
+
+    def may_see_temporary(self, name: str, claimant: bytes, context: RequestContext) -> bool:
+        """Returns whether an existing destination has this claimant, or may be described."""
+        target = self.directory.exclusive(context.namespace, name)
+        return target is not None and (
+            target.claimant == claimant or self._allows(context, _seeing(target.key))
+        )
 
     def may_see_subscriber(self, subscriber: Subscriber, context: RequestContext) -> bool:
         needed = self._subscriber_rights(subscriber, context)

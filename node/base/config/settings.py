@@ -414,6 +414,12 @@ class Settings:
         "File with a token of at least 32 characters that authenticates as `root`, which has all"
         " rights. Changes apply without a restart."
     )
+    auth_hide_names: bool = _setting(
+        False,
+        _parse_switch,
+        "Keep reply addresses and JMS advisories from revealing the names of other users. Some"
+        " clients then need further rights.",
+    )
     audit_file: Path | None = _file(  # noqa: RUF009
         "File to which the audit log is appended.", shown="the node's log"
     )

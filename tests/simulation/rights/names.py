@@ -17,6 +17,8 @@ _FOREIGN = (
     *("bill.{}.both", "bill.{}.both__queue", "bill.{}.late", "vault/{}.log"),
     *("VirtualTopic.bill.{}", "Consumer.bill.VirtualTopic.bill.{}", "durable:bill.{}:d"),
 )
+# Reply addresses reveal these unless the cluster hides names.
+_FIRST_WORDS = ("{}.log", "{}.none", "{}", "{}/log", "{}@host")
 _PATTERNS = ("bill.{}.*", "bill.{}.jobs.>", "*.{}.>", "bill.>", "shop.>", "lent.*", "*.*.*")
 
 
@@ -38,7 +40,8 @@ class Draw(Random):
     def name(self, *, with_lent=True):
         """Returns the name of a topic, a queue or an exchange, as clients give it."""
         own, lent, foreign = self._weights
-        pool = self.choices([_OWN, _LENT, _FOREIGN], [own, lent * with_lent, foreign])[0]
+        others = _FOREIGN + _FIRST_WORDS * self.world.hides_names
+        pool = self.choices([_OWN, _LENT, others], [own, lent * with_lent, foreign])[0]
         self._last_name = self._filled(self.choice(pool))
         return self._last_name
 
@@ -51,11 +54,15 @@ class Draw(Random):
         fitting = "eu" if self._last_name.endswith(".log") else "queue"
         return self.choice([fitting] * 6 + ["queue", "eu", "tail", "messages"])
 
-    def claimed(self):
-        """Returns the name of a group, a schedule, a producer, a client or a transaction."""
+    def claimed(self, *, needs_right=False):
+        """Returns the name of a group, a schedule, a producer, a client or a transaction.
+
+        A request that can take a free name without a right must reveal that another one is taken.
+        """
         if self.chance(0.8):
             return self.choice(["shop.one", "shop.two", "eu"])
-        self.is_contested = True
+        self.is_foreign = True
+        self.is_contested |= not needs_right
         return f"bill.{self.word}"
 
     def destination(self, *, with_lent=True):

@@ -24,14 +24,17 @@ _EXTRA_COMMANDS_MAX = 200
 _VARYING = re.compile(rb"[0-9a-f]{8,}|[0-9]{4,}|\d\d:\d\d:\d\d")
 
 
-def run_seed(seed, *, rounds=4, commands=60, protocols=tuple(PROTOCOLS)):
+def run_seed(seed, *, rounds=4, commands=60, protocols=tuple(PROTOCOLS), hides_names=False):
     """The user's rights change before each round. Every fifth seed has three nodes."""
     report = SeedReport(seed)
 
     async def main(random):
         cluster = WholeCluster(random, nodes=3 if seed % 5 == 4 else 1)
         security = SecurityOptions(
-            mode=AuthMode.REQUIRED, root_token_file=folder / "token", audit_file=folder / "audit"
+            mode=AuthMode.REQUIRED,
+            root_token_file=folder / "token",
+            audit_file=folder / "audit",
+            hides_names=hides_names,
         )
         cluster.service_options = replace(cluster.service_options, security=security)
         await cluster.start()

@@ -11,6 +11,7 @@ from node.api.auth.permissions import AuthMethod, Principal
 from node.api.names import escape
 from node.api.records import encode_batch
 from node.base.rpc.produce_request import ReceivedProduce
+from node.protocols.activemq.openwire.commands import WireQueue
 from node.protocols.amqp import methods as m
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
@@ -23,6 +24,7 @@ from tests.simulation.amqp.client import closes
 from tests.simulation.api.secured import ROOT_TOKEN, batch, refused, root
 from tests.simulation.loop import run_simulation
 from tests.simulation.openwire.client import TEMPORARY_ADVISORIES, JmsClient
+from tests.simulation.openwire.test_connections import changes
 from tests.simulation.redis.harness import WireClient
 from tests.simulation.rights.world import World
 from tests.simulation.stomp.client import StompFailure
@@ -36,10 +38,12 @@ def run(tmp_path):
     (tmp_path / "token").write_text(ROOT_TOKEN)
     security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "token")
 
-    def run(scenario):
+    def run(scenario, **options):
         async def main(random):
             cluster = WholeCluster(random, nodes=1)
-            cluster.service_options = replace(cluster.service_options, security=security)
+            cluster.service_options = replace(
+                cluster.service_options, security=replace(security, **options)
+            )
             await cluster.start()
             await scenario(World(cluster, tmp_path))
             await cluster.close()
@@ -272,3 +276,54 @@ def test_a_declared_queue_is_no_reply_address_or_temporary_destination(run):
         assert len(await advisories.rest()) == 1
 
     run(scenario)
+
+
+def test_with_hidden_names_only_rights_decide_about_a_reply_address(run):
+    async def scenario(world):
+        for name in ("shop.requests", "billing.payouts", "payroll"):
+            await declare(world, name)
+        user = await world.user("shop", "produce default/shop.*")
+
+        async def send(address):
+            await world.manage.publish(batch("shop.requests", headers=replying_to(address)), user())
+
+        foreign_forms = ("temp-queue://{}", "shop.a?b://{}", "shop.a://{}/key", "{}@host")
+        forms = ("{}", "/queue/{}?a=b", "default/{}", "/{}", "direct://{}/key", "shop.a, {}")
+        for form in (*forms, *foreign_forms):
+            for name in ("billing.a", "unused.a", "payroll", "unused"):
+                with refused(DENIED, "named in reply-to"):
+                    await send(form.format(name))
+        for address in (*forms, "shop.*", "amq.rabbitmq.reply-to", "temp-queue://ID:a:1"):
+            await send(address.format("shop.replies"))
+
+    run(scenario, hides_names=True)
+
+
+@pytest.mark.parametrize("hides_names", [False, True])
+def test_with_hidden_names_a_temporary_queue_is_announced_only_to_its_users(run, hides_names):
+    async def scenario(world):
+        await declare(world, "requests")
+        rights = {
+            "asker": "produce default/requests",
+            "responder": "consume default/requests",
+            "observer": "describe default/temp-*",
+            "stranger": "admin default/other.*",
+        }
+        clients, watchers = {}, {}
+        for user, right in rights.items():
+            await world.user(user, right, "produce default/common")
+            clients[user] = await world.jms(user, f"ID:{user}")
+            watchers[user] = await clients[user].consume(TEMPORARY_ADVISORIES, session=-1)
+        asker = await world.jms("asker", "ID:second")
+        replies = await asker.consume(queue := await asker.temporary())
+        await asker.send(WireQueue("requests"), "question", reply_to=queue)
+        await (await clients["responder"].consume(WireQueue("requests"))).receive()
+        assert (queue, 0) in changes(watchers["responder"].dispatches)
+        await clients["responder"].send(queue, "answer")
+        await replies.receive()
+        await asker.close()
+        for user, watcher in watchers.items():
+            expected = set() if hides_names and user == "stranger" else {(queue, 0), (queue, 1)}
+            assert set(changes(await watcher.rest())) == expected
+
+    run(scenario, hides_names=hides_names)

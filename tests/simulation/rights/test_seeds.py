@@ -57,11 +57,22 @@ DEFECTS = {
         *("sqs", "cannot read with the right"),
     ),
 }
+_WITH_HIDDEN_NAMES = {
+    "unknown first words pass as reply addresses": (
+        *(reply_topics.ReplyRule, "_is_granted", lambda *_: True),
+        *("amqp", "reveals that a name exists"),
+    ),
+    "advisories are not filtered": (
+        *(destinations.DestinationApi, "may_see_temporary", lambda *_: True),
+        *("openwire", "shows sigma"),
+    ),
+}
+DEFECTS |= _WITH_HIDDEN_NAMES
 
 
 @pytest.mark.parametrize("number", tiered(range(100), longer=3))
 def test_a_restricted_user_gets_what_it_is_granted_and_nothing_else(number):
-    report = run_seed(number)
+    report = run_seed(number, hides_names=number % 3 == 1)
     assert report.failure() == ""
     assert all(report.facts[f"equal answers of {protocol}"] for protocol in PROTOCOLS)
 
@@ -70,7 +81,8 @@ def test_a_restricted_user_gets_what_it_is_granted_and_nothing_else(number):
 def test_a_planted_defect_is_found(defect, monkeypatch):
     *replacement, protocol, rule = DEFECTS[defect]
     monkeypatch.setattr(*replacement)
-    reports = (run_seed(seed, commands=30, protocols=(protocol,)) for seed in range(0, 150, 5))
+    options = {"protocols": (protocol,), "hides_names": defect in _WITH_HIDDEN_NAMES}
+    reports = (run_seed(seed, commands=30, **options) for seed in range(0, 150, 5))
     assert any(rule in report.failure() for report in reports)
 
 

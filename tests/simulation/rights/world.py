@@ -19,8 +19,10 @@ from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1 import schedules_pb2 as schedules
 from quorumq.v1.records_pb2 import Header, Record
+from quorumq.v1.transactions_pb2 import OpenTransactionalProducerRequest
 from tests.simulation.api.secured import Secured, caller, root
 from tests.simulation.groups.harness import coordinator_of
+from tests.simulation.openwire.client import JmsClient
 from tests.simulation.protocol_servers import NO_PORT, server_parts
 from tests.simulation.rights.names import EXISTING, HIDDEN
 from tests.simulation.stomp.client import StompClient, StompFailure
@@ -62,6 +64,7 @@ class World(Secured):
     def __init__(self, cluster, folder):
         super().__init__(cluster, folder)
         self.rights = set()
+        self.hides_names = cluster.service_options.security.hides_names
         self.ids = {}
         self.http = {}
         self._has_read_whole_log = False
@@ -129,6 +132,11 @@ class World(Secured):
         await groups.commit(bill, MemberClaim(""), offsets, root())
         opening = messaging.OpenProducerRequest(name=bill, topics=[f"{bill}.log"])
         await api.open_producer(opening, self._other_team())
+        opening = OpenTransactionalProducerRequest(transactional_id=bill)
+        await api.transactions.open_transactional_producer(opening, self._other_team())
+        if self.hides_names:
+            for name in (f"{word}.log", word, f"{word}/log", escape(f"{word}@host")):
+                await self.topic(name, "queue")
 
     async def _build_hidden(self):
         """Adds what leads from the user's resources to those of the other team."""
@@ -138,6 +146,8 @@ class World(Secured):
         )  # The pattern `shop.>` matches it, but the entry `shop.*` does not.
         await self.subscribe(log, "eu", kind=_QUEUE, dead_letter_topic="shop.dead")
         self.server_named = (await self._channel.declare()).queue
+        if self.hides_names:
+            await (await self.jms(HIDDEN, f"ID:{HIDDEN}")).temporary()
         pull = messaging.PullRequest(
             topic=log, subscription="queue", request_id="1", lease_ms=_HOUR_MS, wait_ms=1_000
         )
@@ -168,6 +178,12 @@ class World(Secured):
     async def stomp(self, user, **headers):
         client = StompClient(self.cluster.nodes[1].stomp[0], ("10.0.0.2", 1))
         await client.open(login=user, passcode=self.tokens[user].secret, **headers)
+        return client
+
+    async def jms(self, user, connection_id):
+        client = JmsClient(connection_id)
+        client.attach(self.cluster.nodes[1].openwire, ("10.0.0.2", 1))
+        await client.open(user=user, password=self.tokens[user].secret)
         return client
 
     async def _respond(self):

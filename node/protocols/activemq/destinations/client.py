@@ -36,6 +36,7 @@ from node.protocols.activemq.destinations.temporaries import (
     OwnTemporaries,
     TemporaryListener,
     TemporaryWatch,
+    claimant_of,
 )
 from node.protocols.activemq.destinations.transactions import OpenTransactions
 
@@ -68,6 +69,7 @@ class Client:
         self._transactions = OpenTransactions(budget)
         self._temporaries = OwnTemporaries(parts)
         self._watch = watch
+        self.hides_names = self._api.hides_names
         self._watchers: dict[Callable[[], None], None] = {}
         self._subscriptions: dict[Subscription, None] = {}
         self._durables: dict[str, None] = {}  # the names that have a consumer
@@ -263,6 +265,12 @@ class Client:
         except RequestRefused:  # Nothing can have this name.
             return False
         return target is not None and target.is_temporary
+
+    def may_see_temporary(self, destination: Destination) -> bool:
+        """Returns whether a connection of this user has created it, or the user may describe it."""
+        context = self._parts.new_context()
+        claimant = claimant_of(context, connection_id=destination.name.rpartition(":")[0])
+        return self._api.may_see_temporary(str(destination), claimant, context)
 
     def watch_temporaries(self, listener: TemporaryListener) -> Callable[[], None]:
         """Reports the cluster's temporary destinations at once, and then each that is created

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
@@ -13,7 +12,7 @@ from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.targets import SendTargets
-from node.protocols.activemq.destinations.temporaries import TemporaryWatch
+from node.protocols.activemq.destinations.temporaries import TemporaryWatch, claimant_of
 from node.protocols.connection.server import ServerParts
 
 
@@ -39,9 +38,7 @@ class Destinations:
         owner = api.queues.new_owner(
             lambda why: on_lost(DestinationError(Problem.UNAVAILABLE, why))
         )
-        # Other clients learn the connection id, so it does not suffice for a takeover.
-        identity = repr((context.principal.name, connection_id))
-        owner.claimant = hashlib.sha256(identity.encode()).digest()[:16]
+        owner.claimant = claimant_of(context, connection_id)
         namespace = context.namespace
         watch = self._watches.setdefault(namespace, TemporaryWatch(api.destinations, namespace))
         parts = ClientParts(api, self._tasks, connection_id, namespace, new_context, owner)

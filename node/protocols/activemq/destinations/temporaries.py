@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from functools import partial
 
+from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi, ExclusiveQueue
 from node.api.destinations.temporary_topic import TemporaryTopic
 from node.api.queues.named_queues import QueueLocked
@@ -99,6 +101,11 @@ class TemporaryWatch:
             destination = parse_destination(name)
             for listener in list(self._listeners.values()):
                 listener(destination, exists)
+
+
+def claimant_of(context: RequestContext, connection_id: str) -> bytes:
+    """Other clients learn the connection id, so it alone must not suffice for a takeover."""
+    return hashlib.sha256(repr((context.principal.name, connection_id)).encode()).digest()[:16]
 
 
 def _not_own(destination: Destination) -> DestinationError:

@@ -44,6 +44,8 @@ class TemporaryAdvisories:
         self._is_the_clients_own = consumer.session == -1  # An application gets no repeats.
         self._sequence = 0
         self._presumed: dict[Destination, None] = {}
+        # With `auth_hide_names`, a deletion is reported only for one of these.
+        self._announced: set[Destination] = set()
         self.close = client.watch_temporaries(self._on_change)
 
     def presume(self, reply_to: Destination) -> None:
@@ -59,11 +61,15 @@ class TemporaryAdvisories:
     def _on_change(self, destination: Destination, exists: bool) -> None:
         if not exists:
             self._presumed.pop(destination, None)
-        self._announce(destination, exists)
+        is_known = not self._client.hides_names or destination in self._announced
+        if is_known or (exists and self._client.may_see_temporary(destination)):
+            self._announce(destination, exists)
 
     def _announce(self, destination: Destination, exists: bool) -> None:
         if destination.kind not in self._kinds or destination_bytes(destination) == NULL:
             return
+        if self._client.hides_names:
+            (self._announced.add if exists else self._announced.discard)(destination)
         self._sequence += 1
         message = Message(_TOPICS[destination.kind], None, BodyType.NONE, type="Advisory")
         message.is_persistent = False

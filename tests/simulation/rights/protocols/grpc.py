@@ -95,7 +95,7 @@ def _text(name, draw, rpc):
     if name.endswith("subscription") or (name == "name" and "Subscription" in rpc):
         return draw.subscription()
     if name in _CLAIMED or (name == "name" and ("Producer" in rpc or "Group" in rpc)):
-        return draw.claimed()
+        return draw.claimed(needs_right=rpc.endswith("Transaction") or rpc.startswith("List"))
     if name in _TOPICS or name == "allowed_topics" or (name == "name" and "Topic" in rpc):
         return draw.topic()
     if name in _NAMES or name in _FORWARDING or name == "name":

@@ -63,7 +63,7 @@ def _value(name, field, draw):
     if entity == "topicName" or name in ("resource_name", "topic"):
         return draw.name()
     if entity in ("groupId", "transactionalId"):
-        return draw.claimed()
+        return draw.claimed(needs_right=entity == "transactionalId")
     if kind == "records":
         headers = [("reply-to", draw.reply_address().encode())] * draw.chance(0.4)
         header = KafkaBatchHeader(0, 0, 1_000, 1_000, -1, -1, -1, 1)

@@ -57,7 +57,7 @@ async def _manage(client, draw):
         "/topic/ActiveMQ.Scheduler.Management",
         b"",
         AMQ_SCHEDULER_ACTION=action,
-        scheduledJobId=draw.claimed(),
+        scheduledJobId=draw.claimed(needs_right=action != "REMOVE"),
         reply_to=draw.reply_address() if draw.chance(0.3) else "/temp-queue/jobs",
     )
 
