@@ -155,7 +155,10 @@ async def escaped_value(node: ProbedNode) -> str:
     await _large_topic(node, "escaped")
     values = (bytes(_RECORD_BYTES), b'"' * (_RECORD_BYTES // 2), "ä\n".encode() * 4_000_000)
     adds = [_command("XADD", "escaped", n + 1, "f", value) for n, value in enumerate(values)]
-    return await _send(node, *adds, *(_command("XRANGE", "escaped", n, n) for n in (1, 2, 3)))
+    await _send(node, *adds, *(_command("XRANGE", "escaped", n, n) for n in (1, 2, 3)))
+    await _send(node, _command("XINFO", "STREAM", "escaped"))
+    await _fill(node, "escaped", 0)
+    return await _send(node, _command("XREADGROUP", "GROUP", "g0", "c", "STREAMS", "escaped", ">"))
 
 
 async def pipelined_wide_entries(node: ProbedNode) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from weakref import WeakKeyDictionary
 
@@ -17,7 +16,7 @@ from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups.forcing import drop_uncovered
 from node.delivery.redis_groups.proposer import StepProposer
-from node.delivery.redis_groups.reports import group_info, pending_page
+from node.delivery.redis_groups.reports import describe_group, pending_page
 from node.delivery.redis_groups.window import (
     WAIT_S,
     WINDOW_BATCHES,
@@ -25,20 +24,18 @@ from node.delivery.redis_groups.window import (
     needs_scheduler,
 )
 from node.log.redis_streams import index
-from node.log.redis_streams.pages import page_at
+from node.log.redis_streams.pages import fill_at
 from node.partition.commands import QUEUE_ROWS_MAX, SESSIONS_MAX
 from node.partition.redis_groups.group import PENDING_MAX
 from node.partition.redis_groups.ids import id_message, id_of
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import PartitionStore
 from node.v1 import pending_pb2 as pb
 
 _Step = pb.GroupStep
 _READS = (_Step.KIND_READ_NEW, _Step.KIND_READ_HISTORY, _Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
 _FORCING = (_Step.KIND_CLAIM, _Step.KIND_NACK)
 _PLANS_MAX = 8
-_GROUP_INFO_US = 300
 _SEEN_LOGGED_MS = 10_000  # A read that finds nothing is logged this often for each consumer.
 _LIMITS = {
     "consumers_per_group": (SESSIONS_MAX, "consumers, and each of them has pending entries"),
@@ -100,18 +97,20 @@ class GroupOperations:
             raise RequestRefused("QUOTA", text, retriable=False, limit=(result.limit, value))
         if result.is_late:
             raise RequestRefused("OUTCOME_UNKNOWN", "the command arrived too late")
+        response = pb.StepResponse(result=result)
         if step.kind in _READS and not step.just_id:
             offsets = result.entries.offsets
             is_cut = (
                 step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
             )
-            has_more = is_cut and count_readable(leader)[0] > 0
-            bodies = _read(local.store, offsets)
-            return pb.StepResponse(result=result, bodies=bodies, has_more=has_more)
-        return pb.StepResponse(result=result)
+            response.has_more = is_cut and count_readable(leader)[0] > 0
+            response.bodies.done = await fill_at(response.bodies.page, local.store, offsets)
+        return response
 
     async def _bodies(self, local: LocalReplica, request: pb.EntryColumns) -> pb.EntryBodies:
-        return _read(local.store, request.offsets)
+        bodies = pb.EntryBodies()
+        bodies.done = await fill_at(bodies.page, local.store, request.offsets)
+        return bodies
 
     async def _wait(
         self, local: LocalReplica, request: pb.GroupWaitRequest
@@ -165,8 +164,8 @@ class GroupOperations:
             seen = None
             if request.with_consumers:
                 seen = self._seen_at_ms.get(self._known_leader(local, queue.subscription_id), {})
-            response.groups.append(group_info(store, queue, seen))
-            await pace.spend(_GROUP_INFO_US + 3 * len(response.groups[-1].consumers))
+            for cost_us in describe_group(store, queue, seen, response):
+                await pace.spend(cost_us)
         return response
 
     async def _locate(self, local: LocalReplica, step: pb.GroupStep) -> pb.GroupStep:
@@ -199,9 +198,3 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
 
 def _min_idle_ms(request: pb.GroupWaitRequest) -> int | None:
     return request.min_idle_ms if request.HasField("min_idle_ms") else None
-
-
-def _read(store: PartitionStore, offsets: Sequence[int]) -> pb.EntryBodies:
-    """Returns as many of the entries as fit into one response, and at least one."""
-    page, done = page_at(store, offsets)
-    return pb.EntryBodies(page=page, done=done)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
+from node.base.work.steps import Steps
 from node.log.redis_streams import index
 from node.partition.queues.queue import Queue
 from node.partition.redis_groups.chunk import NO_CONSUMER, Pending
@@ -15,13 +16,16 @@ from node.store.replica.store import PartitionStore
 from node.v1 import pending_pb2 as pb
 
 
-def group_info(
-    store: PartitionStore, queue: Queue, seen: Mapping[bytes, int] | None
-) -> pb.GroupInfo:
+def describe_group(
+    store: PartitionStore,
+    queue: Queue,
+    seen: Mapping[bytes, int] | None,
+    response: pb.GroupInfoResponse,
+) -> Steps[None]:
     """Lists the consumers too if `seen` is given, which has the times of their empty reads."""
     group = queue.group or StreamGroup(queue.settled)
     pending, last_id = group.pending, group.last_id or 0
-    info = pb.GroupInfo(
+    info = response.groups.add(
         subscription_id=queue.subscription_id,
         entries_read=group.entries_read,
         pending=pending.count,
@@ -39,14 +43,16 @@ def group_info(
         info.first_pending.CopyFrom(id_message(next(pending.scan()).id))
         info.last_pending.CopyFrom(id_message(pending.last_id))
     if seen is not None:
+        counts = dict(pending.by_consumer)  # The group may change between steps.
         for one in sorted(group.consumers, key=lambda one: one.name):
             info.consumers.add(
                 name=one.name,
-                pending=pending.by_consumer.get(one.number, 0),
+                pending=counts.get(one.number, 0),
                 seen_at_ms=max(one.seen_at_ms, seen.get(one.name, 0)),
                 active_at_ms=one.active_at_ms,
             )
-    return info
+            yield 5
+    yield 300
 
 
 def pending_page(queue: Queue, query: pb.PendingQuery, now_ms: int) -> pb.PendingPage:

@@ -100,21 +100,20 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
     """Returns the offset of each id, or -1. Each search continues from the one before."""
     found: dict[int, int] = {}
     known: RowIds = range(0)
-    base_offset = following = last_id = searches = 0
+    base_offset = searches = 0
+    last_id = 0  # of the last record that the known batch still has
     for entry_id in sorted(set(ids)):
         if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
             await asyncio.sleep(0)
             searches = 0
-        offset = _offset_in(store, known, base_offset, entry_id) if entry_id <= last_id else -1
-        if offset < 0:
+        if entry_id > last_id:
             searches += 1
-            near = base_offset + len(known) if entry_id > last_id else following
-            following = offset_after(store, entry_id - 1, near)
+            following = offset_after(store, entry_id - 1, base_offset + len(known))
             if (row := store.find(following)) is not None:
                 known, base_offset = row_ids(store, row), row.base_offset
-                last_id = known[len(known) - 1]
-                offset = _offset_in(store, known, base_offset, entry_id)
-        found[entry_id] = offset
+                last = last_live_offset(store.machine, row.next_offset) or following
+                last_id = known[last - base_offset]
+        found[entry_id] = _offset_in(store, known, base_offset, entry_id)
     return [found[entry_id] for entry_id in ids]
 
 

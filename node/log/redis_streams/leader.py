@@ -23,7 +23,7 @@ from node.log.read.held_back import (
 )
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import pause_if_large
-from node.log.redis_streams.pages import page_between
+from node.log.redis_streams.pages import fill_between
 from node.log.redis_streams.subscribers import add_needed_offset
 from node.partition.commands import (
     Append,
@@ -100,7 +100,9 @@ class EntryLeader:
         store, deadline = local.store, Deadline(request.wait_ms / 1000)
         bounds = unpack_id(request.first_id), unpack_id(request.last_id), request.count_max
         while True:
-            page = page_between(store, *bounds, is_reverse=request.is_reverse)
+            await fill_between(
+                page := pb.EntryPage(), store, *bounds, is_reverse=request.is_reverse
+            )
             if page.records or not await next_change(store, deadline):
                 return page
 
@@ -127,9 +129,9 @@ class EntryLeader:
         tracked = window.tracked(store.stamp().log_time_ms)
         description.tracked_producers, description.tracked_messages = tracked
         description.added_messages, description.repeated_messages = window.added, window.repeated
-        description.first_entries.CopyFrom(page_between(store, 0, ID_MAX, request.count_max))
-        description.last_entry.CopyFrom(page_between(store, 0, ID_MAX, 1, is_reverse=True))
         description.groups = len(machine.queues)
+        await fill_between(description.last_entry, store, 0, ID_MAX, 1, is_reverse=True)
+        await fill_between(description.first_entries, store, 0, ID_MAX, request.count_max)
         return description
 
     async def _begin_read(self, local: LocalReplica) -> None:

@@ -12,6 +12,7 @@ from typing import Protocol
 from node.base.records.batches import records_of
 from node.base.records.compression import COMPRESSED
 from node.base.records.ingest import BYTES_LIMIT
+from node.log.redis_streams.batch import pause_if_large
 from node.log.redis_streams.index import (
     RowIds,
     last_live_offset,
@@ -46,9 +47,9 @@ def page_ids(page: EntryPage) -> Sequence[int]:
     return unpack_runs(page.id_runs)
 
 
-def page_at(store: PartitionStore, offsets: Iterable[int]) -> tuple[EntryPage, int]:
-    """Returns the entries at the first of these offsets, in this order and without the removed
-    ones, and the number of offsets that the page covers."""
+async def fill_at(page: EntryPage, store: PartitionStore, offsets: Iterable[int]) -> int:
+    """Adds the entries at the first of these offsets, in this order and without the removed ones.
+    Returns the number of offsets that the page covers."""
     machine, ids, records = store.machine, list[int](), list[bytes]()
     base_offset = next_offset = removed = done = opened_bytes = size = 0
     stored: Sequence[bytes] = ()
@@ -76,20 +77,29 @@ def page_at(store: PartitionStore, offsets: Iterable[int]) -> tuple[EntryPage, i
             ids.append(stored_ids[offset - base_offset])
             records.append(record := stored[offset - base_offset])
             size += len(record)
-    return EntryPage(records=records, id_runs=pack_runs(ids)), done
+    page.records.extend(records)
+    page.id_runs = pack_runs(ids)
+    await pause_if_large(size)
+    return done
 
 
-def page_between(
-    store: PartitionStore, first_id: int, last_id: int, count_max: int, *, is_reverse: bool = False
-) -> EntryPage:
-    """Returns the first or the last of the visible entries with first_id <= id <= last_id."""
-    machine, page = store.machine, EntryPage()
+async def fill_between(
+    page: EntryPage,
+    store: PartitionStore,
+    first_id: int,
+    last_id: int,
+    count_max: int,
+    *,
+    is_reverse: bool = False,
+) -> None:
+    """Adds the first or the last of the visible entries with first_id <= id <= last_id."""
+    machine = store.machine
     first = offset_after(store, first_id - 1) if first_id else machine.live_offset(0)
     end = machine.stable_offset
     if first < end and last_id < ID_MAX:
         end = min(end, offset_after(store, last_id))
     if first >= end:
-        return page
+        return
     rows = _rows_backwards(store, first, end) if is_reverse else store.live_rows(first)
     wanted, room, opened_bytes = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES), _PAGE_BYTES, 0
     id_runs = []
@@ -113,7 +123,7 @@ def page_between(
         if not is_reverse and machine.live_offset(row.next_offset) >= end:
             break
     page.id_runs = b"".join(id_runs)
-    return page
+    await pause_if_large(_PAGE_BYTES - room)
 
 
 def _shared_offsets(

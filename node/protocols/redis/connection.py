@@ -42,6 +42,7 @@ ADDS_IN_FLIGHT_MAX = 8_192
 _OTHERS_IN_FLIGHT_MAX = 256
 _OVERLAPPING_IDS_MAX = 4_096
 _COMMANDS_PER_TURN = 1_024
+_SINGLE_WEIGHT = 3  # A command outside a run of plain XADDs counts as so many.
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
 _JOINED_BYTES_MAX = 4 << 20
 _FIRST_ID_AT = {"xack": 3, "xdel": 2}
@@ -174,7 +175,7 @@ class RedisConnection(ClientConnection):
             if len(ready) > 1 and (count := self._start_run()):
                 started += count
                 continue
-            request, started = ready.popleft(), started + 1
+            request, started = ready.popleft(), started + _SINGLE_WEIGHT
             if not self._start(request):
                 ready.appendleft(request)
                 return True

@@ -7,7 +7,7 @@ transaction, as far as they can overtake the commands in between without changin
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from node.api.redis_streams.entries import UNRESERVED_BYTES_MAX
 from node.base.rpc.errors import RequestRefused
@@ -108,19 +108,20 @@ async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
 
 
 async def _run_all(session: ClientSession, requests: Requests) -> Reply:
-    done: dict[int, Reply] = {}
+    done: Iterator[Reply] = iter(())  # for the XADDs and XACKs up to `last_done`
+    last_done = -1
     replies: list[Reply] = []
     room, has_written = EXEC_REPLY_BYTES_MAX, False
     for at, (command, request) in enumerate(requests):
-        if at not in done and command.name in _ATOMIC:
+        if at > last_done and command.name in _ATOMIC:
             places = await session.api.work.run(_atomic_places(requests, at))
             try:
-                results = await _commit(session, [requests[place] for place in places])
+                done = await _commit(session, [requests[place] for place in places])
             except (CommandError, RequestRefused) as failure:
                 return _after_failure(failure, replies, len(requests), has_written=has_written)
-            done.update(zip(places, results, strict=True))
-        if at in done:
-            reply = done.pop(at)
+            last_done = places[-1]
+        if command.name in _ATOMIC:
+            reply = next(done)
         elif room <= 0 and (command.name in READS or "write" not in command.flags):
             reply = CommandError(f"ERR the reply to EXEC exceeds {EXEC_REPLY_BYTES_MAX} bytes")
         else:
@@ -171,7 +172,7 @@ def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
     return places
 
 
-async def _commit(session: ClientSession, requests: Requests) -> list[Reply]:
+async def _commit(session: ClientSession, requests: Requests) -> Iterator[Reply]:
     """Tries again after an abort, as when somebody else has acknowledged an entry meanwhile."""
     await session.prepare(list(dict.fromkeys(request[1] for _, request in requests)))
     for _ in range(_ATTEMPTS_MAX - 1):
@@ -183,7 +184,7 @@ async def _commit(session: ClientSession, requests: Requests) -> list[Reply]:
     return await _try_commit(session, requests)
 
 
-async def _try_commit(session: ClientSession, requests: Requests) -> list[Reply]:
+async def _try_commit(session: ClientSession, requests: Requests) -> Iterator[Reply]:
     args: dict[str, list[list[bytes]]] = {name: [] for name in _ATOMIC}
     await session.api.work.run(
         mapped(lambda one: args[one[0].name].append(one[1][1:]), requests, 1)
@@ -191,7 +192,7 @@ async def _try_commit(session: ClientSession, requests: Requests) -> list[Reply]
     counts, acks = await prepare_xacks(session, args["xack"])
     added = await add_atomically(session, args["xadd"], acks)
     replies = {"xack": iter(counts), "xadd": iter(added)}
-    return [next(replies[command.name]) for command, _ in requests]
+    return (next(replies[command.name]) for command, _ in requests)
 
 
 COMMANDS = (

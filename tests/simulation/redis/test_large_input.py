@@ -2,12 +2,14 @@
 
 import asyncio
 from hashlib import blake2b
+from unittest.mock import Mock
 
 import pytest
 
 from node.base.rpc.call import HOLD_S
 from node.base.work.steps import completed
 from node.delivery.redis_groups import proposer
+from node.log.redis_streams import index
 from node.partition.redis_streams.ids import pack_runs
 from node.protocols.redis.entry_fields import fitting_record
 from node.protocols.redis.entry_options import parse_xadd
@@ -159,5 +161,18 @@ def test_a_command_in_many_steps_may_outlast_the_deadline_of_one(monkeypatch):
         client = cluster.connect()
         await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
         assert await client.call("XACK", "s", "g", *range(int(HOLD_S))) == 0
+
+    simulate(scenario, nodes=1)
+
+
+def test_ids_that_a_batch_lacks_cost_no_search_of_their_own(monkeypatch):
+    monkeypatch.setattr(index, "offset_after", search := Mock(wraps=index.offset_after))
+
+    async def scenario(cluster):
+        client = cluster.connect()
+        await client.multi(*(["XADD", "s", n, "f", "v"] for n in range(2, 101, 2)))
+        assert await client.call("XDEL", "s", *range(10, 60)) == 25
+        assert await client.call("XDEL", "s", *range(1, 101)) == 25
+        assert search.call_count == 2
 
     simulate(scenario, nodes=1)
