@@ -38,7 +38,7 @@ from node.api.topics.publishing import PublishApi, PublisherApi
 from node.api.transactions.calls import TransactionApi
 from node.base.rpc.call import Call, Send
 from node.base.rpc.errors import bad_request
-from node.delivery.redis_groups.service import GroupService
+from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
 from node.log.produce.producers import ProducerService
 from node.log.produce.service import ProduceService
@@ -78,7 +78,7 @@ class BrokerApi:
         consuming: ConsumingApi,
         destinations: DestinationApi,
         groups: GroupApi,
-        stream_groups: GroupService,
+        stream_groups: RedisGroupService,
         stream_entries: StreamEntriesApi,
         transactions: TransactionService,
         schedules: ScheduleApi,

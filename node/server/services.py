@@ -55,7 +55,7 @@ from node.delivery.dead_letters.mover import DeadLetterMover
 from node.delivery.dead_letters.overflow_gate import OverflowGate
 from node.delivery.dead_letters.storing import LetterStore
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
-from node.delivery.redis_groups.service import GroupService
+from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
 from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
@@ -70,8 +70,8 @@ from node.log.read.newest import NewestRecords
 from node.log.read.offsets import Offsets
 from node.log.read.service import ReadService
 from node.log.read.session import ReadContext
-from node.log.redis_streams.leader import EntryLeader
-from node.log.redis_streams.service import EntryService
+from node.log.redis_streams.leader import RedisStreamLeader
+from node.log.redis_streams.service import RedisStreamService
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -192,7 +192,7 @@ class Services:
         )
         dispatchers = self._consuming.dispatchers
         self._gate: AppendGate = OverflowGate(dispatchers, self._dead_letters).admit
-        self._stream_groups = GroupService(
+        self._stream_groups = RedisGroupService(
             router, self._access, dispatchers.queue_leader, self._random, self._tasks
         )
 
@@ -221,8 +221,8 @@ class Services:
             bytes_max=options.produce.node_bytes_max,
             partition_bytes_max=options.queue_bytes_max,
         )
-        leader = EntryLeader(router, self._producing, engine, self._disk, self._counters)
-        self._entries = EntryService(router, leader, self._random, self._tasks)
+        leader = RedisStreamLeader(router, self._producing, engine, self._disk, self._counters)
+        self._entries = RedisStreamService(router, leader, self._random, self._tasks)
 
     def _build_admin(self) -> None:
         node_id, endpoints = self._cluster.node_id, self._options.protocol_endpoints

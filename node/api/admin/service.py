@@ -26,7 +26,7 @@ from node.api.admin.trace.service import AdminTraces
 from node.base.counters import NodeCounters
 from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.delivery.redis_groups.service import GroupService
+from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.subscriptions.consumer_views import ConsumerViews
 from node.delivery.subscriptions.consumers import AdminConsumers
@@ -56,7 +56,7 @@ class AdminService:
         offsets: Offsets,
         find_queue: FindQueue,
         owners: PartitionOwners,
-        stream_groups: GroupService,
+        stream_groups: RedisGroupService,
         disk: DiskRoom,
         limits: Mapping[str, int],
         counters: NodeCounters,

@@ -23,24 +23,24 @@ from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
-from node.log.redis_streams.batch import Added as Added
 from node.log.redis_streams.batch import EntryBatch, added_of, deleted_at_once
+from node.log.redis_streams.batch import IdOrFailure as IdOrFailure
 from node.log.redis_streams.batch import NewEntry as NewEntry
 from node.log.redis_streams.batch import TrimRule as TrimRule
 from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX as UNRESERVED_BYTES_MAX
 from node.log.redis_streams.pages import UNRESERVED_PAGE_BYTES_MAX as UNRESERVED_PAGE_BYTES_MAX
 from node.log.redis_streams.pages import ReplyRoom as ReplyRoom
 from node.log.redis_streams.pages import page_ids as page_ids
-from node.log.redis_streams.service import EntryService, Reporter
 from node.log.redis_streams.service import Outcomes as Outcomes
+from node.log.redis_streams.service import RedisStreamService, Reporter
 from node.messaging.transactions.work import PlannedBatch
 from node.partition.commands import TransactionRef
 from node.partition.redis_streams.idempotence import DIGEST_BYTES as DIGEST_BYTES
 from node.partition.redis_streams.ids import BLOCK_OFFSETS as BLOCK_OFFSETS
 from node.partition.redis_streams.ids import ID_MAX as ID_MAX
 from node.partition.redis_streams.ids import SEQUENCE_MAX as SEQUENCE_MAX
-from node.partition.redis_streams.ids import Addition as Addition
-from node.partition.redis_streams.ids import Deletion as Deletion
+from node.partition.redis_streams.ids import AddOutcome as AddOutcome
+from node.partition.redis_streams.ids import DeleteOutcome as DeleteOutcome
 from node.partition.redis_streams.ids import IdMode as IdMode
 from node.partition.redis_streams.ids import RefPolicy as RefPolicy
 from node.partition.redis_streams.ids import pack_id as pack_id
@@ -73,7 +73,7 @@ class EntryWriter:
 
     def __init__(
         self,
-        service: EntryService,
+        service: RedisStreamService,
         admission: Admission,
         topic: Topic,
         group_id: int,
@@ -155,7 +155,7 @@ class StreamEntriesApi:
 
     def __init__(
         self,
-        service: EntryService,
+        service: RedisStreamService,
         router: PartitionRouter,
         admission: Admission,
         usage: NamespaceUsage,
@@ -213,7 +213,7 @@ class StreamEntriesApi:
         acks: Sequence[AckRequest],
         transactions: TransactionApi,
         context: RequestContext,
-    ) -> list[list[Added]]:
+    ) -> list[list[IdOrFailure]]:
         """Adds the entries that each writer has admitted, and settles records, all or nothing.
         Entries with unusable ids are left out. Returns the outcomes for each writer."""
         with AS_REFUSALS:
@@ -225,7 +225,7 @@ class StreamEntriesApi:
                     request, deadline = batch.request(), Deadline.of(context)
                     result = await self._service.change(writer.group_id, request, deadline)
                     return [list(added_of(result))]
-            outcomes: list[list[Added]] = [[] for _ in additions]
+            outcomes: list[list[IdOrFailure]] = [[] for _ in additions]
             planned: list[PlannedBatch] = []
             for (writer, entries), added in zip(additions, outcomes, strict=True):
                 for batch in _batches(writer, (entry._replace(trim=None) for entry in entries)):
@@ -309,7 +309,9 @@ class StreamEntriesApi:
         topic = await self._router.with_partition(topic, partition, deadline)
         return topic, self._router.group_id(topic, partition)
 
-    def _planned(self, writer: EntryWriter, batch: EntryBatch, added: list[Added]) -> PlannedBatch:
+    def _planned(
+        self, writer: EntryWriter, batch: EntryBatch, added: list[IdOrFailure]
+    ) -> PlannedBatch:
         """The batches of a partition are written in order, so `added` is too.
 
         An acknowledgement that is refused aborts the transaction. Chosen ids are not used until
@@ -338,12 +340,12 @@ class StreamEntriesApi:
         self,
         writer: EntryWriter,
         entries: Sequence[NewEntry],
-        added: Sequence[Added],
+        added: Sequence[IdOrFailure],
         context: RequestContext,
     ) -> None:
         """An abort could not undo a trim, so the last one follows the commit."""
         pairs = zip(entries, added, strict=True)
-        rules = [one.trim for one, how in pairs if one.trim and not isinstance(how, Addition)]
+        rules = [one.trim for one, how in pairs if one.trim and not isinstance(how, AddOutcome)]
         if rules:
             request = pb.ChangeEntriesRequest(change=pb.EntryChange(trim=rules[-1].message()))
             with suppress(RequestRefused):  # The entries are stored, and the next trim makes up.

@@ -20,7 +20,13 @@ from node.api.redis_streams.removal import authorize_removal, remove
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.redis_groups.proposer import READ_ENTRIES_MAX
-from node.delivery.redis_groups.service import REPLY_BYTES_MAX, Group, GroupService, Line, Outcome
+from node.delivery.redis_groups.service import (
+    REPLY_BYTES_MAX,
+    Group,
+    Line,
+    RedisGroupService,
+    StepReply,
+)
 from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX, ReplyRoom
 from node.partition.redis_groups.group import PENDING_LEASE_ID
 from node.partition.redis_groups.ids import columns_of, id_message, id_of, ids_of
@@ -38,7 +44,7 @@ __all__ = [
     "READ_ENTRIES_MAX",
     "REPLY_BYTES_MAX",
     "GroupRef",
-    "Outcome",
+    "StepReply",
     "StreamGroupApi",
     "StreamRead",
     "id_message",
@@ -73,7 +79,7 @@ class StreamRead:
     ref: GroupRef
     step: own.GroupStep
     room: ReplyRoom
-    outcome: Outcome | None = None
+    outcome: StepReply | None = None
     refused: RequestRefused | None = None
     group: Group | None = None
 
@@ -90,7 +96,7 @@ class StreamGroupApi:
 
     def __init__(
         self,
-        service: GroupService,
+        service: RedisGroupService,
         admission: Admission,
         admin_api: AdminApi,
         wall_ms: Callable[[], int],
@@ -135,11 +141,9 @@ class StreamGroupApi:
             kind=admin.SUBSCRIPTION_KIND_QUEUE, leased_records_max=LEASED_RECORDS_MAX
         )
         request = admin.CreateSubscriptionRequest(topic=ref.topic, name=ref.name, config=config)
-        if id_of(step.id) and topic.partitions > 1:  # The id means nothing in other partitions.
-            await self._admin.create_subscription(request, context)
-            return
         if id_of(step.id):
-            request.start.offset = step.position
+            if topic.partitions == 1:  # The id means nothing in other partitions.
+                request.start.offset = step.position
             try:
                 await self._admin.create_subscription(request, context)
                 return
@@ -199,10 +203,10 @@ class StreamGroupApi:
         step: own.GroupStep,
         context: RequestContext,
         room: ReplyRoom | None = None,
-    ) -> Outcome:
+    ) -> StepReply:
         """Applies any step but a read, exactly once."""
 
-        def run(group: Group) -> Awaitable[Outcome]:
+        def run(group: Group) -> Awaitable[StepReply]:
             if step.kind in _CLAIMS:
                 self._service.consumers.note(group, step.consumer, context.client)
             is_confined = step.force and not context.has(
@@ -211,7 +215,14 @@ class StreamGroupApi:
             return self._service.step(group, step, room, is_confined=is_confined)
 
         if step.kind == _Step.KIND_SET_ID:
-            return await self._seek(ref, context, run)
+            return await admitted_change(
+                self._admission,
+                "Seek",
+                context,
+                audited=admin.SeekRequest(topic=context.qualify(ref.topic), subscription=ref.name),
+                needs=lambda: [Permission(Action.ADMIN, context.qualify(ref.topic), ref.name)],
+                run=partial(self._in_group, ref, context, run),
+            )
         operation = "Ack" if step.kind in _SETTLING else "Pull"
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
             await self._authorize(ticket, ref, Action.CONSUME)
@@ -229,25 +240,13 @@ class StreamGroupApi:
         self,
         ticket: Ticket,
         ref: GroupRef,
-        run: Callable[[Group], Awaitable[Outcome]],
+        run: Callable[[Group], Awaitable[StepReply]],
         group: Group,
-    ) -> Outcome:
+    ) -> StepReply:
         topic = self._access.catalog.topic_by_name(full_name(ticket.context.qualify(ref.topic)))
         if topic is None or group.group_id not in topic.group_ids:
             raise RequestRefused("TOPIC_NOT_FOUND", f"{ref.topic} was deleted")
         return await remove(self._admission, ticket, topic, partial(run, group))
-
-    async def _seek(
-        self, ref: GroupRef, context: RequestContext, run: Callable[[Group], Awaitable[Outcome]]
-    ) -> Outcome:
-        return await admitted_change(
-            self._admission,
-            "Seek",
-            context,
-            audited=admin.SeekRequest(topic=context.qualify(ref.topic), subscription=ref.name),
-            needs=lambda: [Permission(Action.ADMIN, context.qualify(ref.topic), ref.name)],
-            run=partial(self._in_group, ref, context, run),
-        )
 
     async def read(
         self, reads: Sequence[StreamRead], context: RequestContext, block_ms: int | None
@@ -312,7 +311,7 @@ class StreamGroupApi:
     ) -> bool:
         """Returns False if the read is refused."""
 
-        def run(group: Group) -> Awaitable[Outcome]:
+        def run(group: Group) -> Awaitable[StepReply]:
             one.group = group
             self._service.consumers.note(group, one.step.consumer, context.client)
             if one.step.kind == _Step.KIND_READ_HISTORY:
@@ -368,7 +367,7 @@ class StreamGroupApi:
             if wait_s := quotas.wait_s(principal, Traffic.CONSUME):
                 await ticket.sleep(wait_s)
 
-    def _count_sent(self, outcome: Outcome, context: RequestContext) -> None:
+    def _count_sent(self, outcome: StepReply, context: RequestContext) -> None:
         context.client.delivered += outcome.done
         if context.authorizer is not None and outcome.done:
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, outcome.size)

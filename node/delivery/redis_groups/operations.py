@@ -44,7 +44,7 @@ _LIMITS = {
 }
 
 
-class GroupOperations:
+class RedisGroupLeader:
     """Offers operations that are safe to repeat. Their requests name a subscription by its id."""
 
     def __init__(self, router: PartitionRouter, find: FindQueue, tasks: TaskGroup) -> None:

@@ -19,7 +19,7 @@ from node.base.background.timing import RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.delivery.redis_groups.operations import GroupOperations
+from node.delivery.redis_groups.operations import RedisGroupLeader
 from node.delivery.redis_groups.presence import ConnectedConsumers
 from node.delivery.redis_groups.proposer import entries_max
 from node.delivery.redis_groups.window import READ_BYTES
@@ -63,7 +63,7 @@ class _BlockedReader(NamedTuple):
     woken: asyncio.Future[Line]
 
 
-class Outcome(NamedTuple):
+class StepReply(NamedTuple):
     """Has the result of a step, and `size` bytes of `pages` with its first `done` entries."""
 
     result: pb.StepResult
@@ -73,7 +73,7 @@ class Outcome(NamedTuple):
     has_more: bool = False  # See StepResponse.
 
 
-class GroupService:
+class RedisGroupService:
     """Numbers the steps of this process, so that each takes effect once however often it is sent.
     Methods raise RequestRefused."""
 
@@ -87,7 +87,7 @@ class GroupService:
     ) -> None:
         self.router = router
         self.access = access
-        self._operations = GroupOperations(router, find, tasks)
+        self._operations = RedisGroupLeader(router, find, tasks)
         self._blocked = Coalescer(tasks, "blocked readers", self._wait_at_leader)
         self.consumers = ConnectedConsumers(self._report_consumers, tasks)
         self._random = random
@@ -103,7 +103,7 @@ class GroupService:
         room: ReplyRoom | None = None,
         *,
         is_confined: bool = False,
-    ) -> Outcome:
+    ) -> StepReply:
         """Divides a step with many entries among several log entries, so that no replica stalls.
 
         Each has its own deadline. A caller that `is_confined` has no right on the topic beyond the
@@ -114,7 +114,7 @@ class GroupService:
             return await self._search(group, step, size, room)
         if len(step.entries.ms) <= size:
             return await self._step(group, step, room, is_confined)
-        whole, part = Outcome(pb.StepResult()), pb.GroupStep()
+        whole, part = StepReply(pb.StepResult()), pb.GroupStep()
         part.CopyFrom(step)
         for first in range(0, len(step.entries.ms), size):
             ms, seq = (ids[first : first + size] for ids in (step.entries.ms, step.entries.seq))
@@ -138,7 +138,7 @@ class GroupService:
 
     async def _search(
         self, group: Group, step: pb.GroupStep, size: int, room: ReplyRoom | None
-    ) -> Outcome:
+    ) -> StepReply:
         """Runs a step that finds up to `count` entries itself, at most `size` at a time."""
         part, left, whole = pb.GroupStep(), step.count, None
         part.CopyFrom(step)
@@ -160,7 +160,7 @@ class GroupService:
 
     async def _step(
         self, group: Group, step: pb.GroupStep, room: ReplyRoom | None, is_confined: bool
-    ) -> Outcome:
+    ) -> StepReply:
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
         awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
         awaited[sequence] = None
@@ -176,7 +176,7 @@ class GroupService:
             if not awaited:
                 del self._awaited[group]
         if not answer.HasField("bodies"):
-            return Outcome(answer.result)
+            return StepReply(answer.result)
         result, has_more, pages = answer.result, answer.has_more, [answer.bodies.page]
         done, size = answer.bodies.done, pages[0].ByteSize()
         if room is not None and not room.has_room and size > UNRESERVED_PAGE_BYTES_MAX:
@@ -195,11 +195,11 @@ class GroupService:
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
             done, size = done + more.done, size + more.page.ByteSize()
-        return Outcome(result, pages, done, size, has_more)
+        return StepReply(result, pages, done, size, has_more)
 
     async def read_new(
         self, group: Group, step: pb.GroupStep, room: ReplyRoom | None, *, is_woken: bool = False
-    ) -> Outcome:
+    ) -> StepReply:
         """Works like `step`, but first asks whether a drained group has anything, so that polling
         it writes no log entries."""
         if group in self._drained and not is_woken:
@@ -209,7 +209,7 @@ class GroupService:
                 min_idle_ms=step.min_idle_ms if step.HasField("min_idle_ms") else None,
             )
             if not (await self._ask(group, self._operations.wait, request)).should_read:
-                return Outcome(pb.StepResult())
+                return StepReply(pb.StepResult())
         outcome = await self.step(group, step, room)
         self._drained.pop(group, None)
         if is_woken or len(outcome.result.entries.ms) < step.count:
@@ -276,7 +276,7 @@ async def _reserve(room: ReplyRoom | None, size: int) -> None:
         await room.await_room()
 
 
-def _continue_after(step: pb.GroupStep, found: Outcome) -> bool:
+def _continue_after(step: pb.GroupStep, found: StepReply) -> bool:
     """Makes the step continue its search, or returns False if that has ended."""
     entries = found.result.entries
     if step.kind == _AUTO_CLAIM:
@@ -293,10 +293,10 @@ def _continue_after(step: pb.GroupStep, found: Outcome) -> bool:
     return len(found.result.idle_ms) < step.count and (is_full or found.has_more)
 
 
-def _joined(earlier: Outcome, later: Outcome) -> Outcome:
+def _joined(earlier: StepReply, later: StepReply) -> StepReply:
     result, total = earlier.result, earlier.result.count + later.result.count
     result.ClearField("next")
     result.MergeFrom(later.result)
     result.count = total
     pages = [*earlier.pages, *later.pages]
-    return Outcome(result, pages, earlier.done + later.done, earlier.size + later.size)
+    return StepReply(result, pages, earlier.done + later.done, earlier.size + later.size)

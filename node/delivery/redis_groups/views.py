@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import groupby
 
 from node.delivery.redis_groups.proposer import STEP_ENTRIES_MAX
-from node.delivery.redis_groups.service import Group, GroupService
+from node.delivery.redis_groups.service import Group, RedisGroupService
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Lease
 from node.partition.redis_groups.chunk import Pending
@@ -120,7 +120,7 @@ def rows_from(queue: Queue, offset: int, count: int) -> list[tuple[int, Lease, s
     return found
 
 
-async def release(service: GroupService, group: Group, step: own.GroupStep) -> int:
+async def release(service: RedisGroupService, group: Group, step: own.GroupStep) -> int:
     """Returns a consumer's entries, or the listed ones, to the queue. Returns their number."""
     step.kind, step.count, released = own.GroupStep.KIND_RELEASE, STEP_ENTRIES_MAX, 0
     while True:

@@ -12,7 +12,7 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.session.pull import sessions_of
 from node.delivery.redis_groups import views as named
-from node.delivery.redis_groups.service import Group, GroupService
+from node.delivery.redis_groups.service import Group, RedisGroupService
 from node.delivery.stream.owners import PartitionOwners
 from node.partition.offset_bits import runs
 from node.partition.queues.queue import Queue
@@ -39,7 +39,7 @@ class ConsumerViews:
         router: PartitionRouter,
         find: FindQueue,
         owners: PartitionOwners,
-        groups: GroupService,
+        groups: RedisGroupService,
     ) -> None:
         self._groups = groups
         self._find = find

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from node.base.records.batches import batch_of
 from node.base.records.ingest import BatchLimits
 from node.partition.redis_streams.ids import (
-    Addition,
+    AddOutcome,
     IdMode,
     RefPolicy,
     pack_id,
@@ -25,8 +25,8 @@ _BATCH_TRIMS_MAX = 100  # Each may cost a search of the index.
 _BATCH_GROUP_TRIMS_MAX = 4  # With ACKED or DELREF, each also visits every group.
 _AUTOMATIC = bytes([IdMode.AUTOMATIC])
 
-# An id, or why the entry has none. An Addition is an int too, so test for it first.
-Added = int | Addition
+# An id, or why the entry has none. An AddOutcome is an int too, so test for it first.
+IdOrFailure = int | AddOutcome
 
 
 class TrimRule(NamedTuple):
@@ -143,11 +143,14 @@ def deleted_at_once(queues: int) -> int:
     return min(DELETED_AT_ONCE_MAX, _DELETION_VISITS_MAX // max(1, queues)) or 1
 
 
-def added_of(result: pb.EntryResult) -> Sequence[Added]:
+def added_of(result: pb.EntryResult) -> Sequence[IdOrFailure]:
     """Returns the outcome of each entry of a batch. A repeat has the id of its original."""
     ids = unpack_runs(result.id_runs)
     if not result.outcomes:
         return ids
-    sources = {Addition.STORED: iter(ids), Addition.REPEATED: iter(unpack_ids(result.repeated_ids))}
-    outcomes = map(Addition, result.outcomes)
+    sources = {
+        AddOutcome.STORED: iter(ids),
+        AddOutcome.REPEATED: iter(unpack_ids(result.repeated_ids)),
+    }
+    outcomes = map(AddOutcome, result.outcomes)
     return [next(sources[outcome]) if outcome in sources else outcome for outcome in outcomes]

@@ -101,7 +101,7 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
     found: dict[int, int] = {}
     known: RowIds = range(0)
     base_offset = searches = 0
-    last_id = 0  # of the last record that the known batch still has
+    last_id = -1  # of the last record that the known batch still has
     for entry_id in sorted(set(ids)):
         if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
             await asyncio.sleep(0)

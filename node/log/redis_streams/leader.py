@@ -38,7 +38,7 @@ from node.partition.redis_streams.changes import UNDECIDED
 from node.partition.redis_streams.ids import (
     BLOCK_OFFSETS,
     ID_MAX,
-    Addition,
+    AddOutcome,
     RefPolicy,
     pack_id,
     unpack_id,
@@ -59,7 +59,7 @@ class _Undecided(Exception):
     """The machine has refused a batch, because another transaction has yet to end."""
 
 
-class EntryLeader:
+class RedisStreamLeader:
     """Its methods are partition operations, and may be repeated."""
 
     def __init__(
@@ -183,7 +183,7 @@ class EntryLeader:
         result, counters = pb.EntryResult.FromString(reply.result), self._counters
         if not reply.is_repeat:
             count = append.record_count
-            stored = result.outcomes.count(Addition.STORED) if result.outcomes else count
+            stored = result.outcomes.count(AddOutcome.STORED) if result.outcomes else count
             counters.produce_requests += 1
             counters.produce_seconds.observe(loop.time() - begun_at)
             counters.produce_records += stored

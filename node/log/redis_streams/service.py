@@ -25,13 +25,13 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.log.produce.batch import Budget
 from node.log.produce.service import draining, no_room
-from node.log.redis_streams.batch import Added, EntryBatch, NewEntry, added_of, pause_if_large
-from node.log.redis_streams.leader import EntryLeader
+from node.log.redis_streams.batch import EntryBatch, IdOrFailure, NewEntry, added_of, pause_if_large
+from node.log.redis_streams.leader import RedisStreamLeader
 from node.store.metadata.partition_router import PartitionRouter
 from node.v1 import entries_pb2 as pb
 
 T = TypeVar("T")
-Outcomes = Sequence[Added | RequestRefused]
+Outcomes = Sequence[IdOrFailure | RequestRefused]
 Reporter = Callable[[Outcomes], T]
 
 WAITING_BYTES_MAX = 32 << 20
@@ -84,11 +84,15 @@ class _Writers:
             self.free.put_nowait(number)
 
 
-class EntryService:
+class RedisStreamService:
     """Works on any node. Its methods raise RequestRefused."""
 
     def __init__(
-        self, router: PartitionRouter, leader: EntryLeader, random: RandomSource, tasks: TaskGroup
+        self,
+        router: PartitionRouter,
+        leader: RedisStreamLeader,
+        random: RandomSource,
+        tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._random = random
@@ -219,7 +223,9 @@ class EntryService:
     def _abandon(self, waiting: _WaitingBatch) -> None:
         self._finish(waiting, draining())
 
-    def _finish(self, waiting: _WaitingBatch, outcomes: Sequence[Added] | RequestRefused) -> None:
+    def _finish(
+        self, waiting: _WaitingBatch, outcomes: Sequence[IdOrFailure] | RequestRefused
+    ) -> None:
         count = len(waiting.batch)
         self._budget.give(waiting.batch.size + count * _ENTRY_BYTES)
         waiting.answer([outcomes] * count if isinstance(outcomes, RequestRefused) else outcomes)

@@ -13,7 +13,7 @@ from node.partition.redis_groups.context import StepContext
 from node.partition.redis_groups.group import StreamGroup
 from node.partition.redis_groups.ids import id_of, ids_of
 from node.partition.redis_groups.reads import NewEntries, read_history
-from node.partition.redis_streams.ids import Deletion
+from node.partition.redis_streams.ids import DeleteOutcome
 from node.partition.redis_streams.removal import delete_entries
 from node.v1 import pending_pb2 as pb
 
@@ -144,7 +144,7 @@ def _ack_delete(
         result.outcomes.append(_DELETED)
     outcomes, effects = delete_entries(machine, doomed.values())
     for place, outcome in zip(doomed, outcomes, strict=True):
-        if outcome is Deletion.REFERENCED:  # Another queue is moving it as a dead letter.
+        if outcome is DeleteOutcome.REFERENCED:  # Another queue is moving it as a dead letter.
             result.outcomes[place] = _STILL_REFERENCED
     return effects
 

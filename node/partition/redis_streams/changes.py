@@ -29,7 +29,7 @@ from node.partition.redis_streams.ids import (
     ID_BYTES,
     ID_MAX,
     SEQUENCE_MAX,
-    Addition,
+    AddOutcome,
     IdMode,
     RefPolicy,
     automatic_id,
@@ -76,7 +76,7 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
     own = None if ref is None else (ref.producer_id, ref.number)
     numbering = _number(machine, change.add, append.record_count, own)
     table, ids, outcomes = machine.entries, numbering.ids, numbering.outcomes
-    if Addition.UNDECIDED in outcomes and not change.add.reports_undecided:
+    if AddOutcome.UNDECIDED in outcomes and not change.add.reports_undecided:
         return UNDECIDED, ()
     result = pb.EntryResult(id_runs=pack_runs(ids), outcomes=outcomes)
     effects: tuple[Effect, ...] = ()
@@ -166,10 +166,10 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
             place = numbering.remembered.get(digests)
             if known := _known(machine, digests) if place is None else Remembered(ids[place], 0):
                 if others.hold(known.offset):
-                    outcomes.append(Addition.UNDECIDED)
+                    outcomes.append(AddOutcome.UNDECIDED)
                 else:
                     numbering.repeated_ids.append(known.entry_id)
-                    outcomes.append(Addition.REPEATED)
+                    outcomes.append(AddOutcome.REPEATED)
                 continue
         elif mode:
             entry_id, at = unpack_id(operands[at : at + ID_BYTES]), at + ID_BYTES
@@ -178,13 +178,13 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
                 entry_id = last_id + 1
         if last_id == ID_MAX or entry_id <= last_id:
             if not ids and highest_id > others.taken_id:
-                outcomes.append(Addition.UNDECIDED)
+                outcomes.append(AddOutcome.UNDECIDED)
             else:
-                outcomes.append(Addition.EXHAUSTED if last_id == ID_MAX else Addition.TOO_SMALL)
+                outcomes.append(AddOutcome.EXHAUSTED if last_id == ID_MAX else AddOutcome.TOO_SMALL)
             continue
         if digests:
             numbering.remembered[digests] = len(ids)
-        outcomes.append(Addition.STORED)
+        outcomes.append(AddOutcome.STORED)
         ids.append(last_id := entry_id)
     numbering.outcomes = bytes(outcomes) if len(ids) < count else b""
     return numbering
@@ -202,8 +202,8 @@ def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tu
     for trim in add.trims:
         if not outcomes:
             trimmer.trim(trim, trim.end_place)
-        elif Addition.STORED in outcomes[trim.first_place : trim.end_place]:
-            trimmer.trim(trim, outcomes.count(Addition.STORED, 0, trim.end_place))
+        elif AddOutcome.STORED in outcomes[trim.first_place : trim.end_place]:
+            trimmer.trim(trim, outcomes.count(AddOutcome.STORED, 0, trim.end_place))
     return trimmer.finish()
 
 

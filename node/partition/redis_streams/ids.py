@@ -28,7 +28,7 @@ class IdMode(IntEnum):
     IDEMPOTENT = 3  # The id is automatic, unless the message is a repeat.
 
 
-class Addition(IntEnum):
+class AddOutcome(IntEnum):
     STORED = 0
     REPEATED = 1
     TOO_SMALL = 2
@@ -44,7 +44,7 @@ class RefPolicy(IntEnum):
     ACKED = 2  # They are not removed.
 
 
-class Deletion(IntEnum):
+class DeleteOutcome(IntEnum):
     NOT_FOUND = 0
     DELETED = 1
     REFERENCED = 2

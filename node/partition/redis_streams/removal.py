@@ -15,7 +15,7 @@ from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
 from node.partition.offset_bits import lowest, offsets_of, runs
 from node.partition.partition import Partition
 from node.partition.redis_groups import references
-from node.partition.redis_streams.ids import BLOCK_OFFSETS, Deletion, RefPolicy
+from node.partition.redis_streams.ids import BLOCK_OFFSETS, DeleteOutcome, RefPolicy
 
 Range = tuple[int, int]
 
@@ -28,7 +28,7 @@ def delete_entries(
     entries: Iterable[tuple[int, int]],
     policy: RefPolicy = RefPolicy.KEEP,
     needed_from: int = references.NOT_NEEDED,
-) -> tuple[list[Deletion], tuple[Effect, ...]]:
+) -> tuple[list[DeleteOutcome], tuple[Effect, ...]]:
     """Deletes entries that are given by offset and id. An id without a record has the offset -1."""
     outcomes, queues, table = [], machine.queues, machine.entries
     held, deleted = set(_held_offsets(machine)), dict[int, None]()
@@ -42,11 +42,11 @@ def delete_entries(
                 queues, offset if is_stored else None, entry_id, needed_from
             )
         ):
-            outcomes.append(Deletion.REFERENCED)
+            outcomes.append(DeleteOutcome.REFERENCED)
         elif not is_stored or offset in deleted:
-            outcomes.append(Deletion.NOT_FOUND)
+            outcomes.append(DeleteOutcome.NOT_FOUND)
         else:
-            outcomes.append(Deletion.DELETED)
+            outcomes.append(DeleteOutcome.DELETED)
             deleted[offset] = None
             table.max_deleted_id = max(table.max_deleted_id, entry_id)
     return outcomes, remove_ranges(machine, [(n, n + 1) for n in sorted(deleted)])

@@ -8,9 +8,9 @@ from itertools import chain
 
 from node.api.redis_streams.entries import (
     SEQUENCE_MAX,
-    Added,
-    Addition,
+    AddOutcome,
     AdmittedEntries,
+    IdOrFailure,
     NewEntry,
     Outcomes,
 )
@@ -31,13 +31,13 @@ from quorumq.v1.messaging_pb2 import AckRequest
 _WRITERS_MAX = 256
 _KEYS_PER_TURN = 16
 _FAILURES = {
-    Addition.TOO_SMALL: (
+    AddOutcome.TOO_SMALL: (
         "ERR The ID specified in XADD is equal or smaller than the target stream top item"
     ),
-    Addition.EXHAUSTED: (
+    AddOutcome.EXHAUSTED: (
         "ERR The stream has exhausted the last possible ID, unable to add more items"
     ),
-    Addition.UNDECIDED: "TRYAGAIN an open transaction has added this entry or a higher ID",
+    AddOutcome.UNDECIDED: "TRYAGAIN an open transaction has added this entry or a higher ID",
 }
 
 
@@ -174,7 +174,7 @@ def _only_reply(outcomes: Outcomes) -> Reply:
     return _reply(outcomes[0])
 
 
-def _reply(outcome: Added | RequestRefused) -> Reply:
+def _reply(outcome: IdOrFailure | RequestRefused) -> Reply:
     if type(outcome) is int:
         return b"%d-%d" % (outcome >> 64, outcome & SEQUENCE_MAX)
-    return CommandError(_FAILURES[outcome]) if isinstance(outcome, Addition) else outcome
+    return CommandError(_FAILURES[outcome]) if isinstance(outcome, AddOutcome) else outcome

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.api.redis_streams.entries import Deletion, RefPolicy, pack_id
+from node.api.redis_streams.entries import DeleteOutcome, RefPolicy, pack_id
 from node.base.work.steps import mapped, slices, weighed
 from node.protocols.redis.entry_ids import ID_US, parse_id
 from node.protocols.redis.entry_options import POLICIES, digests, parse_xtrim
@@ -23,9 +23,9 @@ from node.protocols.redis.handlers import (
 from node.v1 import entries_pb2 as pb
 
 _DELETION_CODES: dict[int, int] = {
-    Deletion.NOT_FOUND: -1,
-    Deletion.DELETED: 1,
-    Deletion.REFERENCED: 2,
+    DeleteOutcome.NOT_FOUND: -1,
+    DeleteOutcome.DELETED: 1,
+    DeleteOutcome.REFERENCED: 2,
 }
 _SETTINGS = {
     b"IDMP-DURATION": ("duration_s", 86_400, "seconds"),
@@ -51,7 +51,7 @@ async def xtrim(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 async def xdel(session: Session, args: Sequence[bytes]) -> Reply:
-    return (await _delete(session, args[0], args[1:], RefPolicy.KEEP)).count(Deletion.DELETED)
+    return (await _delete(session, args[0], args[1:], RefPolicy.KEEP)).count(DeleteOutcome.DELETED)
 
 
 async def xdelex(session: Session, args: Sequence[bytes]) -> Reply:
@@ -140,7 +140,7 @@ def _parse_settings(args: Sequence[bytes]) -> pb.IdempotenceSettings:
 async def _delete(
     session: Session, key: bytes, texts: Sequence[bytes], policy: RefPolicy
 ) -> bytearray:
-    """Returns a Deletion for each id."""
+    """Returns a DeleteOutcome for each id."""
     size = session.api.stream_entries.deleted_at_once(session.stream(key)[0])
     try:
         packed = await session.api.work.run(
@@ -156,7 +156,7 @@ async def _delete(
         if (result := await _change(session, key, pb.EntryChange(delete=some))) is None:
             break
         outcomes += result.outcomes
-    return outcomes.ljust(len(texts), bytes([Deletion.NOT_FOUND]))
+    return outcomes.ljust(len(texts), bytes([DeleteOutcome.NOT_FOUND]))
 
 
 def _packed_ids(texts: Sequence[bytes]) -> bytes:

@@ -123,13 +123,15 @@ async def describe(
 
 
 @asynccontextmanager
-async def key_checked_first(session: Session, key: bytes) -> AsyncIterator[None]:
+async def key_checked_first(
+    session: Session, key: bytes, no_key: str = NO_SUCH_KEY
+) -> AsyncIterator[None]:
     """Redis looks for the key before it parses some arguments, so their errors come second."""
     try:
         yield
     except CommandError:
         if await describe(session, key) is None:
-            raise CommandError(NO_SUCH_KEY) from None
+            raise CommandError(no_key) from None
         raise
 
 

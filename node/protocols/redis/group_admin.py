@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 
 from node.api.redis_streams.groups import MISSING, id_message
 from node.base.rpc.errors import RequestRefused
 from node.protocols.redis.entry_ids import parse_id
-from node.protocols.redis.entry_reading import describe
+from node.protocols.redis.entry_reading import key_checked_first
 from node.protocols.redis.group_names import check_group, consumer_name, group_ref, requiring_group
 from node.protocols.redis.handlers import (
     OK,
@@ -30,12 +31,8 @@ _CREATE_ARGS_MAX = 7
 async def xgroup_create(session: Session, args: Sequence[bytes]) -> Reply:
     step, key = GroupStep(kind=GroupStep.KIND_CREATE), args[1]
     makes_stream = _parse_options(args, step)
-    try:
+    async with nullcontext() if makes_stream else key_checked_first(session, key, _NO_KEY):
         _parse_position(args, step, is_complete=len(args) <= _CREATE_ARGS_MAX)
-    except CommandError:
-        if not makes_stream and await describe(session, key) is None:
-            raise CommandError(_NO_KEY) from None
-        raise
     api, ref = session.api.stream_groups, group_ref(session, key, args[2])
     with requiring_group(key, args[2], _NO_KEY):
         try:

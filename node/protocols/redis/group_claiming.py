@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import islice
 
 from node.api.redis_streams.entries import SEQUENCE_MAX, UNRESERVED_BYTES_MAX
-from node.api.redis_streams.groups import READ_ENTRIES_MAX, Outcome, id_message, id_of, ids_of
+from node.api.redis_streams.groups import READ_ENTRIES_MAX, StepReply, id_message, id_of, ids_of
 from node.base.work.steps import Steps, mapped
 from node.protocols.redis.entry_ids import ID_US, format_id, parse_id, parse_range
 from node.protocols.redis.group_names import (
@@ -67,7 +67,7 @@ async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
     ]
 
 
-async def _claimed(session: Session, outcome: Outcome, step: GroupStep) -> Reply:
+async def _claimed(session: Session, outcome: StepReply, step: GroupStep) -> Reply:
     if step.just_id:
         return await session.api.work.run(mapped(format_id, ids_of(outcome.result.entries), ID_US))
     if outcome.size > UNRESERVED_BYTES_MAX:

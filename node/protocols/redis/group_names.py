@@ -66,14 +66,8 @@ def quoted(name: bytes) -> str:
     return f"'{replies.quoted(name, KEY_BYTES_MAX)}'"
 
 
-def no_key_or_group(key: bytes, group: bytes, where: str = "") -> CommandError:
-    return CommandError(
-        f"NOGROUP No such key {quoted(key)} or consumer group {quoted(group)}{where}"
-    )
-
-
 @contextmanager
-def requiring_group(key: bytes, group: bytes, no_key: str = "") -> Iterator[None]:
+def requiring_group(key: bytes, group: bytes, no_key: str = "", where: str = "") -> Iterator[None]:
     """Converts the refusal for a missing key or group. With `no_key`, each has its own error."""
     try:
         yield
@@ -81,7 +75,8 @@ def requiring_group(key: bytes, group: bytes, no_key: str = "") -> Iterator[None
         if refused.reason not in MISSING:
             raise
         if not no_key:
-            raise no_key_or_group(key, group) from None
+            text = f"NOGROUP No such key {quoted(key)} or consumer group {quoted(group)}{where}"
+            raise CommandError(text) from None
         if refused.reason != "SUBSCRIPTION_NOT_FOUND":
             raise CommandError(no_key) from None
         text = f"NOGROUP No such consumer group {quoted(group)} for key name {quoted(key)}"

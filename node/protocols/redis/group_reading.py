@@ -9,19 +9,17 @@ from itertools import chain, islice
 from node.api.redis_streams.entries import page_ids
 from node.api.redis_streams.groups import (
     ID_MAX,
-    MISSING,
     READ_ENTRIES_MAX,
-    Outcome,
+    StepReply,
     StreamRead,
     id_message,
     ids_of,
 )
-from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import STEP_US, Steps, weighed
 from node.protocols.redis.entry_following import STREAMS_MAX, parse_timeout_ms
 from node.protocols.redis.entry_ids import format_id, parse_id
 from node.protocols.redis.entry_replies import entry_replies
-from node.protocols.redis.group_names import check_group, consumer_name, group_ref, no_key_or_group
+from node.protocols.redis.group_names import check_group, consumer_name, group_ref, requiring_group
 from node.protocols.redis.handlers import (
     NULL_ARRAY,
     SYNTAX,
@@ -35,6 +33,7 @@ from node.protocols.redis.handlers import (
 )
 from node.v1.pending_pb2 import GroupStep
 
+_WHERE = " in XREADGROUP with GROUP option"
 _STREAMS_PER_TURN = 16
 _ARRAY_HEAD_BYTES = len(b"*2\r\n")
 
@@ -99,10 +98,8 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
                 await asyncio.sleep(0)
     except CommandError:
         for key, read in zip(options.keys, reads, strict=False):
-            try:
+            with requiring_group(key, group, where=_WHERE):
                 await check_group(session, read.ref)
-            except RequestRefused as refused:
-                raise _error(refused, key, group) from None
         raise
     block_ms = options.block_ms if session.may_block else None
     await session.api.stream_groups.read(reads, session.new_context(), block_ms)
@@ -112,11 +109,12 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
             entries = await session.api.work.run(delivered_entries(read.outcome, read.step))
             pairs.append((key, entries))
         elif read.refused is not None and not pairs:  # Delivered entries must reach the client.
-            raise _error(read.refused, key, group)
+            with requiring_group(key, group, where=_WHERE):
+                raise read.refused
     return Pairs(pairs) if pairs else NULL_ARRAY
 
 
-def delivered_entries(outcome: Outcome, step: GroupStep) -> Steps[Reply]:
+def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
     """Returns the entries of a read or a claim. Only a history lists deleted ones."""
     result, replies = outcome.result, list[bytes]()
     for page in outcome.pages:
@@ -153,9 +151,3 @@ def _parse_position(position: bytes, step: GroupStep) -> None:
     if position != b">" and (after := parse_id(position)) < ID_MAX:
         step.kind = GroupStep.KIND_READ_HISTORY
         step.id.CopyFrom(id_message(after + 1))
-
-
-def _error(refused: RequestRefused, key: bytes, group: bytes) -> Exception:
-    if refused.reason not in MISSING:
-        return refused
-    return no_key_or_group(key, group, " in XREADGROUP with GROUP option")

@@ -9,11 +9,11 @@ from random import Random
 import pytest
 
 from cluster import features
-from node.log.redis_streams.batch import Added, added_of
+from node.log.redis_streams.batch import IdOrFailure, added_of
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import EndTransaction, SetMachineVersion, TransactionRef, Trim
 from node.partition.redis_streams.aborts import entries_added
-from node.partition.redis_streams.ids import Addition, IdMode, pack_id
+from node.partition.redis_streams.ids import AddOutcome, IdMode, pack_id
 from node.v1 import entries_pb2 as pb
 from tests.unit.partition.test_transactional_records import NOW, A, Partition, batch
 
@@ -24,7 +24,7 @@ class Stream(Partition):
         self._numbers = count(1)
         self.apply(SetMachineVersion(NOW, version))
 
-    def add(self, ref: TransactionRef | None, mode: IdMode, name: int) -> Added:
+    def add(self, ref: TransactionRef | None, mode: IdMode, name: int) -> IdOrFailure:
         """Adds one entry, whose explicit or idempotent id derives from `name`."""
         operands = pack_id(name << 64) * (2 if mode is IdMode.IDEMPOTENT else 1)
         add = pb.EntryAdditions(modes=bytes([mode]), operands=operands, reports_undecided=True)
@@ -54,11 +54,11 @@ def test_only_an_entry_that_will_stay_refuses_another(mode: IdMode, seed: int) -
         lasting = [row for row in rivals if row[0] in (None, ref)]
         outcome = stream.add(ref, mode, name)
         if lasting:
-            assert outcome == (Addition.TOO_SMALL if is_explicit else lasting[0][2])
+            assert outcome == (AddOutcome.TOO_SMALL if is_explicit else lasting[0][2])
         elif rivals:
-            assert outcome is Addition.UNDECIDED
+            assert outcome is AddOutcome.UNDECIDED
         else:
-            assert outcome > max((row[2] for row in stored), default=Addition.UNDECIDED)
+            assert outcome > max((row[2] for row in stored), default=AddOutcome.UNDECIDED)
             stored.append((ref, name, outcome))
         assert entries_added(stream.machine) == len(stream.visible())
 
@@ -78,6 +78,6 @@ def test_a_trim_does_not_revive_an_aborted_idempotent_entry(version: int) -> Non
 def test_older_logs_replay_with_the_ids_that_aborts_used_up() -> None:
     stream = Stream(15)
     assert stream.add(A, IdMode.EXPLICIT, 5) == 5 << 64
-    assert stream.add(None, IdMode.EXPLICIT, 5) is Addition.TOO_SMALL
+    assert stream.add(None, IdMode.EXPLICIT, 5) is AddOutcome.TOO_SMALL
     stream.apply(EndTransaction(NOW, A, False))
-    assert stream.add(None, IdMode.EXPLICIT, 5) is Addition.TOO_SMALL
+    assert stream.add(None, IdMode.EXPLICIT, 5) is AddOutcome.TOO_SMALL
