@@ -9,8 +9,7 @@ from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.callers import CallerApi
-from node.api.access.producers import ProducerOwnership
-from node.api.access.rules import AccessRule, Rule, denied
+from node.api.access.rules import CONSUME, READ_TOPIC, AccessRule, Rule, denied
 from node.api.access.sessions import own_session
 from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
@@ -34,22 +33,16 @@ from node.api.schedules import ScheduleApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
 from node.api.topics.log_writing import LogWritingApi
-from node.api.topics.publishing import PublishApi, PublisherApi
+from node.api.topics.publishing import PublishApi
 from node.api.transactions.calls import TransactionApi
 from node.base.rpc.call import Call, Send
 from node.base.rpc.errors import bad_request
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
-from node.log.produce.producers import ProducerService
-from node.log.produce.service import ProduceService
-from node.log.produce.unary import UnaryProduce
 from node.log.read.service import Evict, ReadService
 from node.messaging.transactions.service import TransactionService
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
-
-_READ = AccessRule(Action.CONSUME)
-_CONSUME = AccessRule(Action.CONSUME, "topic", "subscription")
 
 
 class BrokerApi:
@@ -62,15 +55,12 @@ class BrokerApi:
     def __init__(
         self,
         *,
-        produce: ProduceService,
-        unary: UnaryProduce,
-        producers: ProducerService,
         read: ReadService,
         consume: ConsumeService,
         admin: AdminService,
         security: SecurityAdmin,
         backup: BackupApi,
-        publisher: PublisherApi,
+        publisher: PublishApi,
         log_writing: LogWritingApi,
         log_reading: LogReadingApi,
         queues: QueueApi,
@@ -110,32 +100,11 @@ class BrokerApi:
         self.transactions = TransactionApi(transactions, routing, self._ack_rule, admission, usage)
         self.schedules = schedules
         self.callers = CallerApi(admission, logins)
-        self._add_producer_calls(produce, unary, producers, usage)
-        self._add_consumer_calls(consume, admission)
-
-    def _add_producer_calls(
-        self,
-        produce: ProduceService,
-        unary: UnaryProduce,
-        producers: ProducerService,
-        usage: NamespaceUsage,
-    ) -> None:
-        admission = self._admission
-        ownership = ProducerOwnership(producers, admission)
-        publishing = PublishApi(produce, unary, admission, ownership, usage)
-        self.publish = publishing.publish
-        self.publish_stream = publishing.publish_stream
-        self.open_producer = admission.query(
-            "OpenProducer",
-            ownership.open,
-            AccessRule(Action.PRODUCE, "topics", is_for_sending=True),
-            AccessRule(None, "name"),
-            ownership.name_rule,
-        )
-
-    def _add_consumer_calls(self, consume: ConsumeService, admission: Admission) -> None:
-        self._pull = admission.download("Pull", self._pull_listed, _CONSUME, own_session)
-        self.commit = admission.query("Commit", consume.positions.commit, _CONSUME)
+        self.publish = publisher.publish_batch
+        self.publish_stream = publisher.publish_stream
+        self.open_producer = publisher.open_producer
+        self._pull = admission.download("Pull", self._pull_counted, CONSUME, own_session)
+        self.commit = admission.query("Commit", consume.positions.commit, CONSUME)
         self.get_positions = admission.query(
             "GetPositions",
             consume.positions.get_positions,
@@ -155,7 +124,7 @@ class BrokerApi:
         its task.
         """
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
-            await self._admission.authorize(ticket, request, _READ)
+            await self._admission.authorize(ticket, request, READ_TOPIC)
             async with aclosing(self._read.read(request, context, evict=evict)) as responses:
                 read = partial(anext, responses, None)
                 with context.client.poll(context.qualify(request.topic)):
@@ -173,7 +142,7 @@ class BrokerApi:
         request.single_attempt |= not request.session_id
         return await self._pull(request, context)
 
-    async def _pull_listed(
+    async def _pull_counted(
         self, request: pb.PullRequest, context: RequestContext
     ) -> wire.PullResponse:
         with context.client.poll(context.qualify(request.topic), request.subscription) as source:
@@ -185,7 +154,7 @@ class BrokerApi:
     async def settle(self, request: pb.AckRequest, context: RequestContext) -> pb.AckResponse:
         """Acknowledges, releases, retries, dead-letters or extends leased records."""
         with AS_REFUSALS, await self._admission.admit("Ack", context) as ticket:
-            rule = _CONSUME if request.topic else _receipt_rule
+            rule = CONSUME if request.topic else _receipt_rule
             await self._consume.resolve_receipts(request, context)
             await self._admission.authorize(
                 ticket, request, rule, self._admission.reply_rule.of_settlements
@@ -194,7 +163,7 @@ class BrokerApi:
 
     async def _ack_rule(self, request: pb.AckRequest, call: Call) -> Rule:
         """Names the subscription of a request that has only receipts, and returns its rule."""
-        rule = _CONSUME if request.topic else _receipt_rule
+        rule = CONSUME if request.topic else _receipt_rule
         await self._consume.resolve_receipts(request, call)
         return rule
 
@@ -209,17 +178,17 @@ class BrokerApi:
             first = await ticket.guard(partial(anext, aiter(requests), None))
             if first is None or first.WhichOneof("command") != "open":
                 raise bad_request("open", "must come first")
-            await self._admission.authorize(ticket, first.open, _CONSUME, own_session)
+            await self._admission.authorize(ticket, first.open, CONSUME, own_session)
             send = partial(_send_counted, send, context.client)
             if context.authorizer is not None:
                 send = partial(self._send_paced, send, context)
-                requests = self._checked(requests, ticket, first.open.topic)
+                requests = self._with_checked_replies(requests, ticket, first.open.topic)
             listed = context.client.streaming
             await ticket.guard(
                 partial(self._consume.consume, first.open, requests, send, context, listed)
             )
 
-    async def _checked(
+    async def _with_checked_replies(
         self, requests: AsyncIterator[pb.ConsumeRequest], ticket: Ticket, topic: str
     ) -> AsyncIterator[pb.ConsumeRequest]:
         """Ends the stream if a dead letter would get a reply address that is denied."""
@@ -260,8 +229,8 @@ def _send_counted(
 
 
 def _receipt_rule(request: pb.AckRequest, context: RequestContext) -> Iterator[Permission]:
-    """Works like `_CONSUME`, but its denial does not reveal whose receipts these are."""
-    for permission in _CONSUME(request, context):
+    """Works like `CONSUME`, but its denial does not reveal whose receipts these are."""
+    for permission in CONSUME(request, context):
         if not context.has(permission):
             name = context.principal.name
             raise denied(f"{name} lacks the right 'consume' on the subscription of these receipts")

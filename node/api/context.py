@@ -10,6 +10,9 @@ from node.api.admin.connections.activity import ClientActivity
 from node.api.auth.authorizer import Authorizer
 from node.api.auth.credentials import Credentials, Origin
 from node.api.auth.permissions import ANONYMOUS, Action, Permission, Principal
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.topics.model import is_short_name
+from node.store.metadata.topics.names import escape
 
 DEFAULT_NAMESPACE = "default"
 
@@ -53,6 +56,19 @@ class RequestContext:
     def qualify(self, name: str) -> str:
         """Returns a name with its namespace. An empty name stays empty."""
         return f"{self.namespace}/{name}" if name and "/" not in name else name
+
+    def resolve_namespace(self, requested: str) -> str:
+        """Returns the namespace that a request names, or else the caller's."""
+        if not is_short_name(namespace := requested or self.namespace):
+            text = f"{namespace[:200]!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
+            raise RequestRefused("BAD_NAME", text)
+        return namespace
+
+    def queue_key(self, name: str, namespace: str = "") -> str:
+        """Returns the name under which the catalog and ACL entries know a client's queue."""
+        return (
+            f"{self.resolve_namespace(namespace) if namespace else self.namespace}/{escape(name)}"
+        )
 
     def has(self, permission: Permission) -> bool:
         return self.authorizer is None or self.authorizer.allows(self.principal, permission)

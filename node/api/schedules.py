@@ -8,20 +8,16 @@ from functools import partial
 from cluster import features
 from node.api.access import schedule_rights as rights
 from node.api.access.admission import Admission
-from node.api.access.changes import require
-from node.api.access.rules import AUTHENTICATED
+from node.api.access.rules import AUTHENTICATED, require
 from node.api.access.transaction_callers import session_caller
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
-from node.api.exchanges.topology_listing import namespace_in
 from node.api.transactions.pending_schedules import PendingSchedules
-from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
 from node.base.rpc.paging import page, token_of
-from node.base.rpc.produce_request import ReceivedProduce
 from node.messaging.schedules.directory import Schedule
 from node.messaging.schedules.occurrences import (
     DUE_HEADER,
@@ -32,7 +28,6 @@ from node.messaging.schedules.occurrences import (
 from node.messaging.schedules.service import ScheduleService, schedule_key
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.metadata.topics.names import escape
-from node.v1 import wire_pb2 as wire
 from quorumq.v1 import schedules_pb2 as pb
 
 __all__ = ["DUE_HEADER", "ID_HEADER", "NUMBER_HEADER", "RECORD_BYTES_MAX", "ScheduleApi"]
@@ -63,20 +58,12 @@ class ScheduleApi:
 
     def pending(self, session: str) -> PendingSchedules:
         """Returns the schedules of the transaction that `commit_buffered` will run in `session`."""
-        created: list[Schedule] = []
 
-        async def create(
-            request: pb.CreateScheduleRequest, context: RequestContext
-        ) -> pb.CreateScheduleResponse:
-            schedule, existed = await self._store(
-                request, context, session_caller(session, context).key
-            )
-            if schedule.is_pending:
-                created.append(schedule)
-            return pb.CreateScheduleResponse(already_existed=existed)
+        async def store(request: pb.CreateScheduleRequest, context: RequestContext) -> Schedule:
+            return (await self._store(request, context, session_caller(session, context).key))[0]
 
-        call = self._admission.change("CreateSchedule", create, self._create_rule)
-        return PendingSchedules(self._service, call, created)
+        create = self._admission.change("CreateSchedule", store, self._create_rule)
+        return PendingSchedules(self._service, create)
 
     def _create_rule(
         self, request: pb.CreateScheduleRequest, context: RequestContext
@@ -88,9 +75,7 @@ class ScheduleApi:
             key = f"{request.namespace}/{escape(request.queue)}"
             topic = queue.topic if (queue := self._service.queues.get(key)) else key
         yield rights.sending_right(topic, key)
-        batch = batch_of([request.record.SerializeToString()])
-        received = ReceivedProduce(wire.ProduceRequest(topic=topic), batch)
-        yield from self._admission.reply_rule(received, context)
+        self._admission.reply_rule.check_record(request.record.SerializeToString(), topic, context)
 
     async def _create(
         self, request: pb.CreateScheduleRequest, context: RequestContext
@@ -146,7 +131,7 @@ class ScheduleApi:
     async def _cancel(
         self, request: pb.CancelScheduleRequest, context: RequestContext
     ) -> pb.CancelScheduleResponse:
-        key = schedule_key(namespace_in(request.namespace, context), request.schedule_id)
+        key = schedule_key(context.resolve_namespace(request.namespace), request.schedule_id)
         check = partial(rights.check_cancellation, context)
         existed = await self._service.cancel(key, Deadline.of(context), check)
         return pb.CancelScheduleResponse(existed=existed)
@@ -165,7 +150,7 @@ def _qualify_topic(
     named = namespace_of(request.topic) if "/" in request.topic else ""
     if named and request.namespace not in ("", named):
         raise bad_request("topic", f"is not in namespace {request.namespace[:200]}")
-    request.namespace = namespace_in(request.namespace or named, context)
+    request.namespace = context.resolve_namespace(request.namespace or named)
     if request.topic and "/" not in request.topic:
         request.topic = f"{request.namespace}/{request.topic}"
 

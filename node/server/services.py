@@ -43,7 +43,7 @@ from node.api.schedules import ScheduleApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
 from node.api.topics.log_writing import LogWritingApi
-from node.api.topics.publishing import PublisherApi
+from node.api.topics.publishing import PublishApi
 from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.base.rpc import methods as own
@@ -319,22 +319,23 @@ class Services:
         fetching = FetchService(router, self._offsets, self._reading)
         coordinator = GroupCoordinator(cluster, router, access, self._objects, self._tasks)
         queues = QueueApi(self._queues, admission)
+        unary = UnaryProduce(
+            router=router,
+            service=self._producing,
+            publisher=self._publisher,
+            random=self._random,
+            counters=counters,
+        )
+        producers = ProducerService(cluster, router, counters)
         return BrokerApi(
-            produce=self._producing,
-            unary=UnaryProduce(
-                router=router,
-                service=self._producing,
-                publisher=self._publisher,
-                random=self._random,
-                counters=counters,
-            ),
-            producers=ProducerService(cluster, router, counters),
             read=self._reading,
             consume=self._consuming,
             admin=self._admin,
             security=SecurityAdmin(router, access, usage),
             backup=BackupApi(exporter, importer, self._transactions.holds, admission),
-            publisher=PublisherApi(self._publisher, admission, usage),
+            publisher=PublishApi(
+                self._producing, unary, self._publisher, producers, admission, usage
+            ),
             log_writing=LogWritingApi(
                 service=self._producing,
                 producer_ids=ProducerIds(cluster),

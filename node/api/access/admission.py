@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -17,21 +17,21 @@ from node.api.auth.authenticator import Authenticator, unless_outdated
 from node.api.auth.authorizer import Authorizer
 from node.api.auth.credentials import Origin, Password, ScramProof, SignedRequest
 from node.api.auth.options import AuthMode, SecurityOptions
-from node.api.auth.permissions import ANONYMOUS, AuthMethod, Principal
+from node.api.auth.permissions import ANONYMOUS, AuthMethod, Permission, Principal
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
-from node.base.rpc.produce_request import ReceivedProduce
 from node.base.shares import Slots
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from quorumq.channel import CallFailed
 from quorumq.v1.security_pb2 import CreateTokenResponse
 
 Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
+R = TypeVar("R")
+M = TypeVar("M", bound=Message)
 Serve = Callable[[Q, RequestContext], Awaitable[R]]
 ApiCall = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
 
@@ -132,19 +132,21 @@ class Admission:
             self._audit.denial(ticket.operation, context.principal, ticket.origin.host, refused)
             raise
 
-    async def authorize_replies(self, ticket: Ticket, received: ReceivedProduce) -> None:
+    async def authorize_replies(
+        self, ticket: Ticket, topic: str, batch: bytes | memoryview
+    ) -> None:
         """Applies `reply_rule` to a batch of any size."""
-        for number, rule in enumerate(self.reply_rule.parts(received)):
+        for number, rule in enumerate(self.reply_rule.parts(batch)):
             if number:
                 await asyncio.sleep(0)
-            await self.authorize(ticket, received, rule)
+            await self.authorize(ticket, topic, rule)
 
     def query(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
         """Returns an API call that admits a request and then passes it to a service."""
         return self._call(operation, (rule, *more), lambda t, request: serve(request, t.context))
 
     def change(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
-        """Does the same for an administrative change, which the audit log records."""
+        """Works like `query` for an administrative change, which the audit log records."""
         if not self._audits_changes:
             return self.query(operation, serve, rule, *more)
 
@@ -169,10 +171,21 @@ class Admission:
 
         return self._call(operation, (rule, *more), audited)
 
-    def download(self, operation: str, serve: Serve[Q, R], *rules: Rule) -> ApiCall[Q, R]:
-        """Does the same for a call that returns records, and that may wait for them."""
+    async def run_change(
+        self,
+        operation: str,
+        context: RequestContext,
+        audited: Message,
+        needs: Callable[[], Iterable[Permission]],
+        run: Callable[[], Awaitable[R]],
+    ) -> R:
+        """Admits and runs a change that is not an RPC. The audit log shows `audited` for it."""
+        return await self.change(operation, lambda *_: run(), lambda *_: needs())(audited, context)
 
-        async def metered(ticket: Ticket, request: Q) -> R:
+    def download(self, operation: str, serve: Serve[Q, M], *rules: Rule) -> ApiCall[Q, M]:
+        """Works like `query` for a call that returns records, which count toward a quota."""
+
+        async def metered(ticket: Ticket, request: Q) -> M:
             context = ticket.context
             self.quotas.check(context.principal, Traffic.CONSUME)
             response = await ticket.guard(lambda: serve(request, context))

@@ -12,7 +12,6 @@ from node.api.access.ticket import Ticket
 from node.api.auth.logins import LoginStore
 from node.api.auth.permissions import ANONYMOUS, Action
 from node.api.auth.quotas import Traffic
-from node.api.auth.scram_exchange import ScramExchange
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 
@@ -25,6 +24,7 @@ class CallerApi:
 
     def __init__(self, admission: Admission, logins: LoginStore) -> None:
         self.auth_mode = admission.mode
+        self.challenge = admission.challenge
         self._admission = admission
         self._logins = logins
         self._audit_login = admission.change("Login", _nothing, AUTHENTICATED)
@@ -38,7 +38,7 @@ class CallerApi:
             pass
 
     async def connect(self, operation: str, context: RequestContext) -> Ticket:
-        """Authenticates a connection, which counts against its quota until the ticket is left."""
+        """Authenticates a connection, which counts against its quota until the ticket exits."""
         with AS_REFUSALS:
             return await self._admission.admit(operation, context)
 
@@ -51,10 +51,6 @@ class CallerApi:
             raise refused
         self._admission.replace_principal(known.origin().connection_id, new.principal)
 
-    async def challenge(self, exchange: ScramExchange) -> bytes:
-        """Returns the answer to a client's first SCRAM message."""
-        return await self._admission.challenge(exchange)
-
     def user_of_key(self, key_id: str) -> str:
         """Returns the user that an access key names, or the anonymous one. It proves nothing."""
         key = self._admission.catalog.tokens.get(key_id) if self._admission.is_enabled else None
@@ -64,11 +60,11 @@ class CallerApi:
         return self._admission.quotas.limits(context.principal, traffic)
 
     def quota_wait_s(self, context: RequestContext, traffic: Traffic) -> float:
-        """Returns the time until the caller's earlier traffic is paid for."""
+        """Returns the time until the caller's quota allows more traffic."""
         return self._admission.quotas.wait_s(context.principal, traffic)
 
     def quota_pauses(self, context: RequestContext, traffic: Traffic) -> Iterator[float]:
-        """Yields the seconds to sleep until the caller's earlier traffic is paid for."""
+        """Yields the seconds to sleep until the caller's quota allows more traffic."""
         return self._admission.quotas.pauses(context.principal, traffic, 0)
 
     async def log_in(self, context: RequestContext, lifetime_s: float) -> str:

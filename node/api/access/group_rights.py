@@ -1,8 +1,8 @@
 """Decides who may use a consumer group, from the rights on its subscriptions.
 
-The rights on the topics that members read now keep strangers out. A topic that the group merely
-read in the past locks nobody out. Offsets are also checked one topic at a time. An ACL entry
-on the group itself admits its principal, whichever topics the group has.
+A caller needs rights on the topics that the members currently read, but not on all that the group
+has read in the past. Offsets are also checked one topic at a time. An ACL entry on the group itself
+admits its principal, whichever topics the group has.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def is_granted(action: Action, group: HostedGroup, context: RequestContext) -> b
 def may_use(
     action: Action, group: HostedGroup, context: RequestContext, claims: Sequence[MemberClaim] = ()
 ) -> bool:
-    """`claims` are the members for which the caller speaks, if any."""
+    """`claims` are the members that the request names, if any."""
     if is_granted(action, group, context):
         return True
     is_owner = group.owner == context.principal.name

@@ -48,9 +48,7 @@ class ProducerOwnership:
             response.epoch = self._epoch(response.producer_id, context)
         return response
 
-    def name_rule(
-        self, request: pb.OpenProducerRequest, context: RequestContext
-    ) -> tuple[Permission, ...]:
+    def name_rule(self, request: pb.OpenProducerRequest, context: RequestContext) -> tuple[()]:
         """Denies a name that another principal owns, or that lies in an unrelated namespace."""
         name = context.qualify(request.name)
         if not name or _administers(name, context):
@@ -63,9 +61,7 @@ class ProducerOwnership:
             raise denied(f"the producer name {name} belongs to another principal")
         return ()
 
-    def identity_rule(
-        self, request: wire.ProduceRequest, context: RequestContext
-    ) -> tuple[Permission, ...]:
+    def identity_rule(self, request: wire.ProduceRequest, context: RequestContext) -> tuple[()]:
         """Denies a batch whose producer id and epoch were not issued to the caller."""
         producer_id, epoch = request.producer.producer_id, request.producer.epoch
         if not producer_id:

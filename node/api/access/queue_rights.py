@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from node.api.access.changes import require
 from node.api.access.exchange_rights import dead_letter_rights
+from node.api.access.rules import require
 from node.api.auth import server_named
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext

@@ -31,14 +31,12 @@ from node.base.records.batches import batch_of
 from node.base.records.compression import decompressed
 from node.base.records.ingest import HEADERS_PER_BATCH_MAX, parse
 from node.base.rpc.errors import RequestRefused
-from node.base.rpc.produce_request import ReceivedProduce
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.directory import REPLY_PREFIX, TransientDirectory
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.topics.model import is_topic_name, namespace_of
 from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
-from node.v1 import wire_pb2 as wire
 from node.v1.kafka_record_pb2 import KafkaRecordDetails
 from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
 from quorumq.v1.messaging_pb2 import AckRequest
@@ -82,23 +80,19 @@ class ReplyRule:
         self._transient = TransientDirectory(catalog)
         self._directory = DestinationDirectory(catalog, QueueDirectory(catalog), self._transient)
 
-    def __call__(
-        self, received: ReceivedProduce, context: RequestContext
-    ) -> tuple[Permission, ...]:
-        """Is the rule for a batch of one record. Larger batches are checked in `parts`."""
-        return self._check(_reply_addresses(bytes(received.batch or b"")), received, context)
+    def check_record(self, record: bytes, topic: str, context: RequestContext) -> tuple[()]:
+        """Checks one serialized record for a topic. Batches are checked in `parts`."""
+        return self._check(_reply_addresses(batch_of([record])), topic, context)
 
-    def parts(self, received: ReceivedProduce) -> Iterator[Rule]:
-        """Yields rules that together cover a batch, and that each take a bounded time."""
-        addresses = _reply_addresses(bytes(received.batch or b""))
+    def parts(self, batch: bytes | memoryview) -> Iterator[Rule]:
+        """Yields rules that take a batch's topic and cover the batch, each in a bounded time."""
+        addresses = _reply_addresses(bytes(batch))
         for first in range(0, len(addresses), _ADDRESSES_PER_PART):
             yield partial(self._check, addresses[first : first + _ADDRESSES_PER_PART])
 
-    def _check(
-        self, addresses: list[str], received: ReceivedProduce, context: RequestContext
-    ) -> tuple[Permission, ...]:
+    def _check(self, addresses: list[str], topic: str, context: RequestContext) -> tuple[()]:
         # An AMQP or SQS responder resolves the address in the namespace of the request's queue.
-        target = namespace_of(context.qualify(received.request.topic)) or context.namespace
+        target = namespace_of(context.qualify(topic)) or context.namespace
         namespaces = dict.fromkeys((context.namespace, target))
         readings = list(_readings(addresses))  # This also limits the members of all addresses.
         for address, namespace in product(addresses, namespaces) if self._hides_names else ():
@@ -110,17 +104,13 @@ class ReplyRule:
                     raise _denial(address, context)
         return ()
 
-    def of_settlements(
-        self, request: AckRequest, context: RequestContext
-    ) -> tuple[Permission, ...]:
-        """Is the rule for the headers that a consumer adds to its dead letters."""
+    def of_settlements(self, request: AckRequest, context: RequestContext) -> tuple[()]:
+        """Checks the headers that a consumer adds to its dead letters."""
         letters = (one.dead_letter for one in request.settlements if one.HasField("dead_letter"))
         records = (Record(headers=letter.headers).SerializeToString() for letter in letters)
         if not (named := list(filter(may_name_reply, records))):
             return ()
-        return self(
-            ReceivedProduce(wire.ProduceRequest(topic=request.topic), batch_of(named)), context
-        )
+        return self._check(_reply_addresses(batch_of(named)), request.topic, context)
 
     def _is_granted(self, namespace: str, member: str, context: RequestContext) -> bool:
         """Returns whether the caller has a right on one meaning of a name, existing or not."""

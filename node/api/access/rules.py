@@ -59,6 +59,9 @@ class AccessRule:
 
 ADMIN_CLUSTER = AccessRule(Action.ADMIN, None)
 CREATE_TOPIC = AccessRule(Action.CREATE, "name")
+PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
+READ_TOPIC = AccessRule(Action.CONSUME)
+CONSUME = AccessRule(Action.CONSUME, "topic", "subscription")
 # Any authenticated caller passes. Listings with this rule are filtered by `may_list`.
 AUTHENTICATED = AccessRule(None, None)
 
@@ -73,6 +76,13 @@ def missing_right(context: RequestContext, permission: Permission) -> RequestRef
         subscription = permission.subscription and SUBSCRIPTION
         permission = Permission(permission.action, permission.alias, subscription)
     return denied(f"{context.principal.name} lacks the right {permission}")
+
+
+def require(context: RequestContext, permissions: Iterable[Permission]) -> None:
+    """Checks the rights that depend on catalog rows, which may have changed since admission."""
+    for permission in permissions:
+        if not context.has(permission):
+            raise missing_right(context, permission)
 
 
 def _locate(message: Message, path: str) -> tuple[Message, str]:

@@ -7,16 +7,13 @@ import re
 import secrets
 
 from node.api.access.rules import denied
-from node.api.auth.permissions import Permission
 from node.api.context import RequestContext
 from quorumq.v1 import messaging_pb2 as pb
 
 _OWNER_PREFIX = re.compile(r"~[0-9a-f]{24}~")
 
 
-def own_session(
-    request: pb.OpenSession | pb.PullRequest, context: RequestContext
-) -> tuple[Permission, ...]:
+def own_session(request: pb.OpenSession | pb.PullRequest, context: RequestContext) -> tuple[()]:
     """Acts as a rule that adds the caller's prefix to the session id, and denies any other.
 
     The prefix needs no replicated state, so it holds on every node and after a failover.

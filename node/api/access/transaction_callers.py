@@ -8,10 +8,8 @@ from contextlib import contextmanager
 from node.api.access.admission import Admission
 from node.api.access.rules import denied
 from node.api.access.ticket import Ticket
-from node.api.access.transaction_rights import transactional_id_right
 from node.api.auth.permissions import ANONYMOUS, Action, Permission
-from node.api.context import RequestContext
-from node.api.exchanges.topology_listing import namespace_in
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.messaging.transactions.coordinators import Caller
 from node.partition.coordinator.rows import is_session, session_key
@@ -25,13 +23,13 @@ def id_key(namespace: str, transactional_id: str, context: RequestContext) -> st
     """Raises RequestRefused."""
     if not 1 <= len(transactional_id.encode()) <= ID_BYTES_MAX:
         raise bad_request("transactional_id", f"must have 1 to {ID_BYTES_MAX} bytes")
-    return f"{namespace_in(namespace, context)}/{transactional_id}"
+    return f"{context.resolve_namespace(namespace)}/{transactional_id}"
 
 
 def named_caller(namespace: str, transactional_id: str, context: RequestContext) -> Caller:
     """An id belongs to the principal that opened it, but an ACL entry on the id overrides that."""
     key = id_key(namespace, transactional_id, context)
-    return Caller(key, _owner_name(context), context.has(_right(Action.PRODUCE, key)))
+    return Caller(key, _owner_name(context), context.has(id_right(Action.PRODUCE, key)))
 
 
 def session_caller(session: str, context: RequestContext) -> Caller:
@@ -39,9 +37,7 @@ def session_caller(session: str, context: RequestContext) -> Caller:
     return Caller(session_key(_owner_name(context), session), _owner_name(context))
 
 
-def namespace_rule(
-    request: OpenTransactionalProducerRequest, context: RequestContext
-) -> tuple[Permission, ...]:
+def namespace_rule(request: OpenTransactionalProducerRequest, context: RequestContext) -> tuple[()]:
     """Keeps a principal from claiming the ids of a namespace in which it has no rights."""
     caller = named_caller(request.namespace, request.transactional_id, context)
     namespace, authorizer = caller.key.partition("/")[0], context.authorizer
@@ -55,7 +51,7 @@ def namespace_rule(
 def may_on_row(action: Action, context: RequestContext, row: CoordinatorRow) -> bool:
     if row.owner == context.principal.name:
         return True
-    return context.has(Permission(action) if is_session(row.key) else _right(action, row.key))
+    return context.has(Permission(action) if is_session(row.key) else id_right(action, row.key))
 
 
 @contextmanager
@@ -69,9 +65,9 @@ def auditing_denial(admission: Admission, ticket: Ticket) -> Iterator[None]:
         raise
 
 
-def _right(action: Action, key: str) -> Permission:
-    namespace, _, transactional_id = key.partition("/")
-    return transactional_id_right(action, namespace, transactional_id)
+def id_right(action: Action, key: str) -> Permission:
+    """ACL entries name an id of the default namespace as it is, and others as NAMESPACE/ID."""
+    return Permission(action, transactional_id=key.removeprefix(f"{DEFAULT_NAMESPACE}/"))
 
 
 def _owner_name(context: RequestContext) -> str:

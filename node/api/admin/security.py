@@ -8,7 +8,6 @@ from typing import TypeVar
 from google.protobuf.empty_pb2 import Empty
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.changes import admitted_change
 from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED
 from node.api.auth.authorizer import ALL_TOPICS
 from node.api.auth.messages import ENTRIES_MAX, acl_entry, acl_rules, quota_change
@@ -101,8 +100,7 @@ class SecurityApi:
     ) -> None:
         """Sets credentials by mechanism, or deletes them for None. A missing user is created."""
         changes = (f"{'set' if one else 'delete'} {name}" for name, one in credentials.items())
-        await admitted_change(
-            self._admission,
+        await self._admission.run_change(
             "AlterScramCredentials",
             context,
             audited=AuditedObject(kind=", ".join(changes), name=user),

@@ -27,7 +27,7 @@ class PrincipalQuotas:
     """Meters each principal's traffic. A burst of one second's worth passes without delay.
 
     On a node with several workers, SharedLimits sets `on_charge` and `claim_slot`. A further
-    connection then needs one of this worker's `spare_slots`, and leaves one when it ends.
+    connection then takes one of this worker's `spare_slots`, and returns it when it ends.
     """
 
     def __init__(self, catalog: SecurityTables, counters: NodeCounters) -> None:
@@ -101,7 +101,7 @@ class PrincipalQuotas:
         return self._limit(principal, traffic) > 0
 
     def pauses(self, principal: Principal, traffic: Traffic, size: int) -> Iterator[float]:
-        """Charges `size`, and yields the seconds to sleep until earlier traffic is paid for.
+        """Charges `size`, and yields the seconds to sleep until the quota covers earlier traffic.
 
         The charge comes first, so that concurrent streams take turns in order of arrival. It is
         refunded if the caller stops early.

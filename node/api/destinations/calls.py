@@ -10,7 +10,6 @@ from typing import NamedTuple, TypeVar
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.changes import admitted_change
 from node.api.access.queue_rights import with_chosen_name
 from node.api.access.rules import CREATE_TOPIC, AccessRule, denied, missing_right
 from node.api.admin.service import AdminService
@@ -201,7 +200,7 @@ class DestinationApi:
         """Denies the action unless the caller has some right on the name or on what it means."""
 
         def rule(_request: object, _context: object) -> list[Permission]:
-            directory, namespace, key = self.directory, context.namespace, _key(name, context)
+            directory, namespace, key = self.directory, context.namespace, context.queue_key(name)
             rights = [Permission(Action.CREATE, key), _seeing(key)]
             if is_topic:
                 rights.append(_seeing(directory.topic_resource(namespace, name)))
@@ -209,7 +208,7 @@ class DestinationApi:
                 rights.append(_seeing(queue.topic, queue.subscription))
             if subscriber is not None:
                 rights += self._subscriber_rights(subscriber, context)
-                rights.append(_seeing(_key(name + DIRECT_SUFFIX, context)))
+                rights.append(_seeing(context.queue_key(name + DIRECT_SUFFIX)))
             needed = Permission(action, key, is_for_sending=action is Action.PRODUCE)
             return [] if any(map(context.has, rights)) else [needed]
 
@@ -276,7 +275,7 @@ class DestinationApi:
     async def find_queue(self, name: str, context: RequestContext) -> NamedQueue | None:
         await self.catch_up(context)
         with AS_REFUSALS:
-            key = _key(name, context)
+            key = context.queue_key(name)
             queue = await self._queues.declarations.find(key, context, fresh=False)
             if queue is not None and self.lacks_dead_letter_queue(context.namespace, queue):
                 await self.open_dead_letter_queue(context)
@@ -285,7 +284,7 @@ class DestinationApi:
     async def open_queue(self, name: str, context: RequestContext) -> NamedQueue:
         if (queue := await self.find_queue(name, context)) is not None:
             return queue
-        key = _key(name, context)
+        key = context.queue_key(name)
         declare = partial(self._declare, name, _queue_spec(name, context), context)
         return await self._change(
             "DeclareQueue", key, [Permission(Action.ADMIN, key)], context, declare
@@ -321,7 +320,7 @@ class DestinationApi:
             spec = _subscriber_spec(allowed, "" if subscriber.has_members else topic, start)
             queue = await self._change(
                 "DeclareQueue",
-                _key(subscriber.name, context),
+                context.queue_key(subscriber.name),
                 self._subscriber_rights(subscriber, context),
                 context,
                 partial(self._declare, subscriber.name, spec, context),
@@ -367,7 +366,7 @@ class DestinationApi:
 
         async def delete(name: str) -> None:
             request = DeleteQueueRequest(name=name, if_unused=True)
-            key = _key(name, context)
+            key = context.queue_key(name)
             await self._queues.delete(key, request, context, owner=None, check=lambda _: None)
 
         async def delete_members() -> None:
@@ -382,7 +381,7 @@ class DestinationApi:
             await delete(subscriber.name)
             await delete_members()
 
-        key = _key(subscriber.name, context)
+        key = context.queue_key(subscriber.name)
         needed = [replace(one, alias=key) for one in self._subscriber_rights(subscriber, context)]
         await self._change("DeleteQueue", key, needed, context, run)
 
@@ -396,7 +395,7 @@ class DestinationApi:
         Without `takes_messages` it only reserves the name, and does not wait for other nodes.
         """
         with AS_REFUSALS, await self._admission.admit("DeclareExclusiveQueue", context):
-            authorizer, key = context.authorizer, _key(name, context)
+            authorizer, key = context.authorizer, context.queue_key(name)
             if authorizer and not authorizer.is_user_of(context.principal, context.namespace):
                 who = context.principal.name
                 raise denied(f"{who} has no right in the namespace {context.namespace}")
@@ -473,15 +472,13 @@ class DestinationApi:
         run: Callable[[], Awaitable[T]],
     ) -> T:
         audited = AuditedQueue(name=key)
-        return await admitted_change(
-            self._admission, operation, context, audited=audited, needs=lambda: needed, run=run
-        )
+        return await self._admission.run_change(operation, context, audited, lambda: needed, run)
 
     async def _declare(self, name: str, spec: QueueSpec, context: RequestContext) -> NamedQueue:
         """Returns the queue of this name, even if another caller has chosen its settings."""
         if name != DEAD_LETTER_QUEUE:
             await self.open_dead_letter_queue(context)
-        key, declarations = _key(name, context), self._queues.declarations
+        key, declarations = context.queue_key(name), self._queues.declarations
         for _ in range(_ATTEMPTS_MAX):
             queue = await declarations.declare(key, name, with_chosen_name(key, spec), context)
             if queue := queue or await declarations.find(key, context, fresh=True):
@@ -557,10 +554,6 @@ def _seeing(topic: str, subscription: str | None = None) -> Permission:
     return Permission(Action.DESCRIBE, topic, subscription, via_subscription=subscription is None)
 
 
-def _key(name: str, context: RequestContext) -> str:
-    return f"{context.namespace}/{escape(name)}"
-
-
 def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfig:
     """Puts the settings into the policy, so that the plain declaration of an AMQP client fits."""
     policy = QueueConfig(priority_max=PRIORITY_MAX)
@@ -574,7 +567,10 @@ def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfi
 
 
 def _queue_spec(name: str, context: RequestContext) -> QueueSpec:
-    config, spare = _subscription_config(name, has_groups=True), _key(name + QUEUE_SUFFIX, context)
+    config, spare = (
+        _subscription_config(name, has_groups=True),
+        context.queue_key(name + QUEUE_SUFFIX),
+    )
     return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)
 
 

@@ -8,9 +8,8 @@ from dataclasses import replace
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.changes import require
 from node.api.access.exchange_rights import exchange_right, forwarding_right
-from node.api.access.rules import AUTHENTICATED
+from node.api.access.rules import AUTHENTICATED, require
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
@@ -79,19 +78,18 @@ class RoutingApi:
     ) -> pb.BindResponse:
         """An adapter sets `owns_queue` if it has checked that no other connection has the queue."""
 
-        async def serve(_request: pb.BindRequest, _context: RequestContext) -> pb.BindResponse:
+        async def serve(*_: object) -> pb.BindResponse:
             rows = await forms.with_arguments(request, context)
             check = partial(self._check_bindings, rows, context, owns_queue)
-            return pb.BindResponse(
-                added=await self._topology.bind(rows, Deadline.of(context), check)
-            )
+            added = await self._topology.bind(rows, Deadline.of(context), check)
+            return pb.BindResponse(added=added)
 
         return await self._admission.change("Bind", serve, self._binding_rule)(request, context)
 
     async def unbind(
         self, request: pb.UnbindRequest, context: RequestContext, *, owns_queue: bool = False
     ) -> pb.UnbindResponse:
-        async def serve(_request: pb.UnbindRequest, _context: RequestContext) -> pb.UnbindResponse:
+        async def serve(*_: object) -> pb.UnbindResponse:
             rows = await forms.with_arguments(request, context)
             check = partial(self._check_bindings, rows, context, owns_queue)
             removed = await self._topology.unbind(rows, Deadline.of(context), check)
@@ -149,14 +147,14 @@ class RoutingApi:
     async def _get(
         self, request: pb.GetExchangeRequest, context: RequestContext
     ) -> pb.GetExchangeResponse:
-        namespace = forms.namespace_in(request.namespace, context)
+        namespace = context.resolve_namespace(request.namespace)
         row = await self._topology.exchange(namespace, request.name, Deadline.of(context))
         return pb.GetExchangeResponse(exchange=forms.exchange_info(self._core.catalog, row))
 
     async def _delete(
         self, request: pb.DeleteExchangeRequest, context: RequestContext
     ) -> pb.DeleteExchangeResponse:
-        namespace = forms.namespace_in(request.namespace, context)
+        namespace = context.resolve_namespace(request.namespace)
         existed = await self._topology.delete(
             namespace, request.name, Deadline.of(context), if_unused=request.if_unused
         )
@@ -204,7 +202,7 @@ def _named_rule(
     request: pb.GetExchangeRequest | pb.DeleteExchangeRequest,
     context: RequestContext,
 ) -> Iterator[Permission]:
-    yield exchange_right(action, forms.namespace_in(request.namespace, context), request.name)
+    yield exchange_right(action, context.resolve_namespace(request.namespace), request.name)
 
 
 def _declare_rule(
@@ -217,7 +215,7 @@ def _declare_rule(
 
 
 def _publishing_context(request: pb.PublishRequest, context: RequestContext) -> RequestContext:
-    context = replace(context, namespace=forms.namespace_in(request.namespace, context))
+    context = replace(context, namespace=context.resolve_namespace(request.namespace))
     if context.deadline is None:
         context.deadline = asyncio.get_running_loop().time() + HOLD_S
     return context

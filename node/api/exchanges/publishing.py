@@ -9,20 +9,17 @@ from contextlib import suppress
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.changes import require
 from node.api.access.exchange_rights import exchange_right
 from node.api.access.reply_topics import may_name_reply
-from node.api.access.rules import denied
+from node.api.access.rules import denied, require
 from node.api.access.ticket import Ticket
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
-from node.base.records.batches import batch_of
 from node.base.records.ingest import BatchRefused
 from node.base.records.origin import EXCHANGE_HEADER
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
-from node.base.rpc.produce_request import ReceivedProduce
 from node.base.work.runners import NotQuick
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.messaging.routing.copies import (
@@ -49,7 +46,6 @@ from node.messaging.routing.topology import no_exchange
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.storage.disk_watch import DiskRoom
-from node.v1 import wire_pb2 as wire
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 from quorumq.v1.records_pb2 import Record
 
@@ -125,7 +121,7 @@ class ExchangePublisher:
     async def resolve(
         self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
     ) -> Route:
-        """Does the same after catching up with the controller. Raises RequestRefused."""
+        """Works like `route`, after catching up with the controller. Raises RequestRefused."""
         if len(keys) > KEYS_MAX:
             raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
         await asyncio.sleep(0)  # Nothing below need wait, and each step of it has a cost.
@@ -214,7 +210,7 @@ class ExchangePublisher:
                     raise refused
 
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
-        """Does the same for any number of copies, and returns the results."""
+        """Submits messages with any number of copies, and waits for the results."""
         return await answered(messages, self.submit)
 
     def is_atomic(self, messages: Sequence[RoutedMessage]) -> bool:
@@ -308,9 +304,8 @@ class ExchangePublisher:
     def _reply_denial(self, data: bytes) -> RequestRefused | None:
         if not may_name_reply(data):
             return None
-        received = ReceivedProduce(wire.ProduceRequest(), batch_of([data]))
         try:
-            self._admission.reply_rule(received, self._context)
+            self._admission.reply_rule.check_record(data, "", self._context)
         except (RequestRefused, BatchRefused) as failure:
             refused = refused_of(failure)
             self._admission.record_denial(self._ticket.operation, self._context, refused)

@@ -11,7 +11,7 @@ from node.api.access.exchange_rights import describe_right, exchange_right
 from node.api.auth.permissions import Action
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.rpc import paging
-from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.errors import bad_request, check_within
 from node.messaging.routing.arguments import arguments_of, stored_arguments
 from node.messaging.routing.hashing import HASH_PROPERTIES
 from node.messaging.routing.router import resource_of
@@ -27,21 +27,12 @@ from node.store.metadata.routing.model import (
     StoredExchange,
 )
 from node.store.metadata.routing.tables import RoutingTables
-from node.store.metadata.topics.model import is_short_name
 from quorumq.v1 import routing_pb2 as pb
 
 # One call examines at most this many bindings, so a page may be short although more follow.
 _EXAMINED_MAX = 10_000
 
 _ARGUMENTS_PER_TURN = 5_000
-
-
-def namespace_in(asked: str, context: RequestContext) -> str:
-    namespace = asked or context.namespace
-    if not is_short_name(namespace):
-        text = f"{namespace[:200]!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
-        raise RequestRefused("BAD_NAME", text)
-    return namespace
 
 
 def checked_text(field: str, text: str) -> str:
@@ -66,7 +57,7 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
         )
     )
     return StoredExchange(
-        namespace=namespace_in(request.namespace, context),
+        namespace=context.resolve_namespace(request.namespace),
         name=checked_text("name", request.name),
         kind=ExchangeKind(config.type),
         is_durable=config.durable,
@@ -95,7 +86,7 @@ def stored_bindings(
     request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
 ) -> list[StoredBinding]:
     """Leaves out the arguments, which no right depends on. `with_arguments` adds them."""
-    namespace = namespace_in(request.namespace, context)
+    namespace = context.resolve_namespace(request.namespace)
     check_within("bindings", len(request.bindings), 1, BINDINGS_PER_COMMAND_MAX)
     return [_stored_binding(namespace, binding) for binding in request.bindings]
 
@@ -150,7 +141,7 @@ def exchange_info(catalog: RoutingTables, row: StoredExchange) -> pb.ExchangeInf
 def exchange_page(
     catalog: RoutingTables, request: pb.ListExchangesRequest, context: RequestContext
 ) -> pb.ListExchangesResponse:
-    namespaces = {namespace_in(request.namespace, context)}
+    namespaces = {context.resolve_namespace(request.namespace)}
     if request.all_namespaces:
         namespaces = {DEFAULT_NAMESPACE, *catalog.routing_namespaces()}
     names = [(namespace, name) for namespace in namespaces for name in PREDECLARED]
@@ -190,7 +181,7 @@ def binding_page(
 def _selected(
     catalog: RoutingTables, request: pb.ListBindingsRequest, context: RequestContext, *, after: int
 ) -> Iterator[StoredBinding]:
-    namespace, rows = namespace_in(request.namespace, context), catalog.bindings
+    namespace, rows = context.resolve_namespace(request.namespace), catalog.bindings
     if request.source and not request.all_namespaces:
         rows = catalog.bindings_from(namespace, request.source)
     elif request.queue and not request.all_namespaces:

@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.changes import admitted_change, require
 from node.api.access.queue_rights import queue_right, require_on_queue, with_chosen_name
+from node.api.access.rules import require
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.queues.named_queues import NamedQueueApi
@@ -16,7 +16,6 @@ from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.replicated.directory import NamedQueue as Queue
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueChange, QueueSpec
-from node.store.metadata.topics.names import escape
 from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
@@ -43,7 +42,7 @@ class QueueApi(NamedQueueApi):
     ) -> Queue | None:
         """Asks the controller only if `fresh` is set or this node does not know the queue."""
         with AS_REFUSALS, await self._admission.admit("FindQueue", context) as ticket:
-            key = _key(name, context)
+            key = context.queue_key(name)
             if context.authorizer is not None:
                 await self._admission.authorize(ticket, key, self._describe_rule)
             queue = await self._declarations.find(key, context, fresh=fresh)
@@ -66,7 +65,7 @@ class QueueApi(NamedQueueApi):
         self, name: str, spec: QueueSpec, context: RequestContext
     ) -> tuple[Queue, bool]:
         """Returns the queue, and whether this call created it. An existing one stays unchanged."""
-        key = _key(name, context)
+        key = context.queue_key(name)
         config = _qualified(spec.subscription_config, context)
         spec = replace(spec, topic=context.qualify(spec.topic) or key, subscription_config=config)
         spec = with_chosen_name(key, spec)
@@ -94,9 +93,7 @@ class QueueApi(NamedQueueApi):
             subscription_config=config,
             topic_config=spec.topic_config,
         )
-        return await admitted_change(
-            self._admission, "DeclareQueue", context, audited=audited, needs=needs, run=run
-        )
+        return await self._admission.run_change("DeclareQueue", context, audited, needs, run)
 
     async def update(
         self, name: str, change: Callable[[Queue], QueueChange], context: RequestContext
@@ -106,7 +103,7 @@ class QueueApi(NamedQueueApi):
         `change` is called again if the queue has changed meanwhile, and its exceptions propagate.
         Raises RequestRefused SUBSCRIPTION_NOT_FOUND if there is no such queue.
         """
-        key = _key(name, context)
+        key = context.queue_key(name)
         failures: list[Exception] = []
         audited = AuditedQueue(name=key)
 
@@ -132,15 +129,13 @@ class QueueApi(NamedQueueApi):
                 require(context, _dead_letter_rights(config))
             return replace(wanted, subscription_config=config)
 
+        def needs() -> Iterator[Permission]:
+            queue = self._directory.get(key)
+            yield Permission(Action.ADMIN, queue.topic if queue else key, alias=key)
+
+        run = partial(self._declarations.update, key, checked, context)
         try:
-            return await admitted_change(
-                self._admission,
-                "UpdateQueue",
-                context,
-                audited=audited,
-                needs=lambda: self._admin_rights(key),
-                run=lambda: self._declarations.update(key, checked, context),
-            )
+            return await self._admission.run_change("UpdateQueue", context, audited, needs, run)
         except RequestRefused:
             if not failures:
                 raise
@@ -148,30 +143,14 @@ class QueueApi(NamedQueueApi):
 
     async def delete(self, name: str, context: RequestContext) -> bool:
         """Deletes a queue with what was created for it, and returns False if there was none."""
-        request = DeleteQueueRequest(name=name)
-
-        async def run() -> bool:
-            return (await self._delete(None, request, context)).existed
-
-        return await admitted_change(
-            self._admission,
-            "DeleteQueue",
-            context,
-            audited=AuditedQueue(name=_key(name, context)),
-            needs=lambda: self._rule(Action.ADMIN)(request, context),
-            run=run,
-        )
+        request, audited = DeleteQueueRequest(name=name), AuditedQueue(name=context.queue_key(name))
+        needs = partial(self._rule(Action.ADMIN), request, context)
+        run = partial(self._delete, None, request, context)
+        response = await self._admission.run_change("DeleteQueue", context, audited, needs, run)
+        return response.existed
 
     def _describe_rule(self, key: str, context: RequestContext) -> tuple[Permission]:
         return (queue_right(Action.DESCRIBE, key, self._service.known(key), context),)
-
-    def _admin_rights(self, key: str) -> tuple[Permission]:
-        queue = self._directory.get(key)
-        return (Permission(Action.ADMIN, queue.topic if queue else key, alias=key),)
-
-
-def _key(name: str, context: RequestContext) -> str:
-    return f"{context.namespace}/{escape(name)}"
 
 
 def _describe(queue: Queue) -> Permission:

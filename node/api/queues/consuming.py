@@ -135,7 +135,8 @@ class ConsumingApi:
             try:
                 if selector:
                     check_selector("selector", selector)
-                source = await self._source(queue, ticket, receiver.priority, options)
+                await self._authorize(queue, ticket)
+                source = queue.source(receiver.priority, options)
                 if is_exclusive and queue.is_single_active:
                     raise ConsumerConflict
             except BaseException:
@@ -160,20 +161,14 @@ class ConsumingApi:
             self._quotas.check(context.principal, Traffic.CONSUME, wait_s_max=HOLD_S)
             if wait_s := self._quotas.wait_s(context.principal, Traffic.CONSUME):
                 await ticket.sleep(wait_s)
-            source = await self._source(queue, ticket, 0)
+            await self._authorize(queue, ticket)
+            source = queue.source(0)
             message, ready = await source.take()
             if message is not None and context.authorizer is not None:
                 self._quotas.charge(context.principal, Traffic.CONSUME, message.record.ByteSize())
             return source, message, ready
 
-    async def _source(
-        self,
-        queue: QueueHandle,
-        ticket: Ticket,
-        priority: int,
-        options: ConsumerOptions | None = None,
-    ) -> MessageSource:
+    async def _authorize(self, queue: QueueHandle, ticket: Ticket) -> None:
         if queue.resource:
             needed = queue_right(Action.CONSUME, queue.key, queue, ticket.context)
             await self._admission.authorize(ticket, None, lambda *_: (needed,))
-        return queue.source(priority, options)

@@ -21,8 +21,7 @@ from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
-from node.store.metadata.topics.model import is_short_name, namespace_of
-from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.model import namespace_of
 from quorumq.v1 import queues_pb2 as pb
 
 __all__ = ["NamedQueueApi", "QueueHandle", "QueueLocked", "QueueOwner"]
@@ -133,7 +132,10 @@ class NamedQueueApi:
         request: pb.DeclareQueueRequest,
         context: RequestContext,
     ) -> pb.DeclareQueueResponse:
-        key, check = _key(request, context), partial(require_on_queue, Action.ADMIN, context)
+        key, check = (
+            context.queue_key(request.name, request.namespace),
+            partial(require_on_queue, Action.ADMIN, context),
+        )
         spec = spec_of(request) if is_server_named else with_chosen_name(key, spec_of(request))
         return await self._service.declare(
             key, request.name, spec, context, owner=owner, check=check
@@ -144,11 +146,7 @@ class NamedQueueApi:
     ) -> pb.GetQueueResponse:
         # A second attempt finds a queue that has replaced the one that this node knew.
         for _ in range(2):
-            if owner is not None:
-                queue = await self._find(request, Action.DESCRIBE, context, owner)
-            else:
-                queue = await self._inspect(request, Action.DESCRIBE, context)
-            if queue is None:
+            if (queue := await self._find(request, Action.DESCRIBE, context, owner)) is None:
                 break
             if info := await queue.describe(context, renew=request.renew):
                 if owner is None:
@@ -160,7 +158,7 @@ class NamedQueueApi:
     async def _list(
         self, request: pb.ListQueuesRequest, context: RequestContext
     ) -> pb.ListQueuesResponse:
-        namespace = None if request.all_namespaces else _namespace(request.namespace, context)
+        namespace = None if request.all_namespaces else context.resolve_namespace(request.namespace)
         names = set(request.names)
         visible = [
             queue
@@ -180,7 +178,7 @@ class NamedQueueApi:
         self, owner: QueueOwner | None, request: pb.DeleteQueueRequest, context: RequestContext
     ) -> pb.DeleteQueueResponse:
         check = partial(require_on_queue, Action.ADMIN, context)
-        key = _key(request, context)
+        key = context.queue_key(request.name, request.namespace)
         count = await self._service.delete(key, request, context, owner=owner, check=check)
         return pb.DeleteQueueResponse(existed=count is not None, deleted_messages=count)
 
@@ -188,11 +186,8 @@ class NamedQueueApi:
         self, owner: QueueOwner | None, request: pb.PurgeQueueRequest, context: RequestContext
     ) -> pb.PurgeQueueResponse:
         action = Action.ADMIN if request.force else Action.CONSUME
-        if request.force:
-            queue = await self._inspect(request, action, context)
-        else:
-            queue = await self._find(request, action, context, owner)
-        # A purge covers what the same caller is shown as the queue's messages.
+        queue = await self._find(request, action, context, owner)
+        # GetQueue counts the messages of member queues for such a caller, so these are purged too.
         members = self._members.of(queue) if queue is not None and owner is None else []
         for member in members:
             require_on_queue(action, context, member)
@@ -205,20 +200,19 @@ class NamedQueueApi:
     async def _find(
         self, request: _Named, action: Action, context: RequestContext, owner: QueueOwner | None
     ) -> QueueHandle | None:
-        if (queue := await self._service.find(_key(request, context), owner, context)) is not None:
-            require_on_queue(action, context, queue)
-        return queue
-
-    async def _inspect(
-        self, request: _Named, action: Action, context: RequestContext
-    ) -> QueueHandle | None:
-        if (queue := await self._service.inspect(_key(request, context), context)) is not None:
+        """Raises QueueLocked for another connection's queue, unless the request may inspect it."""
+        key, service = context.queue_key(request.name, request.namespace), self._service
+        inspects = request.force if isinstance(request, pb.PurgeQueueRequest) else owner is None
+        queue = await (
+            service.inspect(key, context) if inspects else service.find(key, owner, context)
+        )
+        if queue is not None:
             require_on_queue(action, context, queue)
         return queue
 
     def _rule(self, action: Action) -> Callable[[_Named, RequestContext], tuple[Permission]]:
         def rule(request: _Named, context: RequestContext) -> tuple[Permission]:
-            key = _key(request, context)
+            key = context.queue_key(request.name, request.namespace)
             return (queue_right(action, key, self._service.known(key), context),)
 
         return rule
@@ -226,24 +220,13 @@ class NamedQueueApi:
     def _declare_rule(
         self, is_server_named: bool, request: pb.DeclareQueueRequest, context: RequestContext
     ) -> Iterator[Permission]:
-        key = _key(request, context)
+        key = context.queue_key(request.name, request.namespace)
         if (queue := self._service.known(key)) is None and not is_server_named:
             yield Permission(Action.ADMIN, key)  # Anybody can compute a name with its own hash.
         else:
             yield queue_right(Action.ADMIN, key, queue, context)
-        namespace = _namespace(request.namespace, context)
+        namespace = context.resolve_namespace(request.namespace)
         yield from forwarding_rights(self._admission.catalog, namespace, request)
-
-
-def _namespace(name: str, context: RequestContext) -> str:
-    if name and not is_short_name(name):
-        text = f"{name!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
-        raise RequestRefused("BAD_NAME", text)
-    return name or context.namespace
-
-
-def _key(request: _Named, context: RequestContext) -> str:
-    return f"{_namespace(request.namespace, context)}/{escape(request.name)}"
 
 
 def _place(queue: QueueHandle) -> str:
@@ -251,5 +234,5 @@ def _place(queue: QueueHandle) -> str:
 
 
 def _no_queue(request: _Named, context: RequestContext) -> RequestRefused:
-    text = f"no queue {request.name!r} in namespace {_namespace(request.namespace, context)}"
+    text = f"no queue {request.name!r} in namespace {context.resolve_namespace(request.namespace)}"
     return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)

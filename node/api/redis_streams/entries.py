@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 
 from node.api.access.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
 from node.api.access.reply_topics import may_name_reply
-from node.api.access.rules import AccessRule
+from node.api.access.rules import PRODUCE, READ_TOPIC, AccessRule
 from node.api.access.ticket import Ticket
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action
@@ -22,7 +22,6 @@ from node.api.transactions.calls import TransactionApi
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.rpc.produce_request import ReceivedProduce
 from node.log.redis_streams.batch import EntryBatch, added_of, deleted_at_once
 from node.log.redis_streams.batch import IdOrFailure as IdOrFailure
 from node.log.redis_streams.batch import NewEntry as NewEntry
@@ -56,11 +55,9 @@ from quorumq.v1.records_pb2 import Record
 
 T = TypeVar("T")
 
-_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
-_READ = AccessRule(Action.CONSUME)
 _DESCRIBE = AccessRule(Action.DESCRIBE)
 _QUALIFY = AccessRule(None)
-_CONFIGURE = (AccessRule(Action.PRODUCE), _READ)
+_CONFIGURE = (AccessRule(Action.PRODUCE), READ_TOPIC)
 _CHECKS_PER_TURN = 500
 _CHOSEN_IDS = (IdMode.EXPLICIT, IdMode.NEXT_SEQUENCE)
 
@@ -182,7 +179,7 @@ class StreamEntriesApi:
             may_trim = any(entry.trim is not None for entry in drafts)
             if may_trim:  # A refused XADD must not create its stream.
                 await authorize_removal(self._admission, ticket, topic)
-            found, group_id = await self._find(ticket, topic, partition, (_PRODUCE,))
+            found, group_id = await self._find(ticket, topic, partition, (PRODUCE,))
             # A chosen id moves the last id as XSETID does, and the highest one ends all appends.
             if key_of_stream(found) is None and any(one.mode in _CHOSEN_IDS for one in drafts):
                 may_trim = True
@@ -199,9 +196,9 @@ class StreamEntriesApi:
                     await asyncio.sleep(0)
                 _check_record(entry.record, writer)
                 if context.authorizer is not None and may_name_reply(entry.record):
-                    request = wire.ProduceRequest(topic=found.name)
-                    received = ReceivedProduce(request, batch_of([entry.record]))
-                    await self._admission.authorize(ticket, received, self._admission.reply_rule)
+                    await self._admission.authorize_replies(
+                        ticket, found.name, batch_of([entry.record])
+                    )
             if wait_s := self._admission.quotas.wait_s(context.principal, Traffic.PRODUCE):
                 await ticket.sleep(wait_s)
             await self._service.wait_for_room(Deadline.of(context))
@@ -264,7 +261,7 @@ class StreamEntriesApi:
     ) -> pb.EntryPage:
         """Returns one page. It has every entry that was acknowledged before the call."""
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
-            found, group_id = await self._find(ticket, topic, partition, (_READ,))
+            found, group_id = await self._find(ticket, topic, partition, (READ_TOPIC,))
             quotas = self._admission.quotas
             if wait_s := quotas.wait_s(context.principal, Traffic.CONSUME):
                 await ticket.sleep(wait_s)
@@ -281,7 +278,7 @@ class StreamEntriesApi:
     ) -> pb.EntriesDescription:
         """Returns only the length and the ids, unless entries are asked for."""
         with AS_REFUSALS, await self._admission.admit("ListOffsets", context) as ticket:
-            rule = _READ if entries_max else _DESCRIBE
+            rule = READ_TOPIC if entries_max else _DESCRIBE
             _, group_id = await self._find(ticket, topic, partition, (rule,))
             request = pb.DescribeEntriesRequest(count_max=entries_max)
             described = await self._service.describe(group_id, request, Deadline.of(context))

@@ -10,7 +10,6 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.changes import admitted_change
 from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
 from node.api.auth.permissions import Action, Permission
@@ -215,8 +214,7 @@ class StreamGroupApi:
             return self._service.step(group, step, room, is_confined=is_confined)
 
         if step.kind == _Step.KIND_SET_ID:
-            return await admitted_change(
-                self._admission,
+            return await self._admission.run_change(
                 "Seek",
                 context,
                 audited=admin.SeekRequest(topic=context.qualify(ref.topic), subscription=ref.name),

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from node.api.access.admission import Admission
-from node.api.access.changes import admitted_change
 from node.api.access.ticket import Ticket
 from node.api.auth.permissions import Action, Permission
 from node.api.redis_streams.keys import key_of_stream
@@ -41,8 +40,7 @@ async def remove(
     if key_of_stream(topic) is not None:
         await authorize_removal(admission, ticket, topic.name, topic)
         return await run()
-    return await admitted_change(
-        admission,
+    return await admission.run_change(
         "DeleteRecords",
         ticket.context,
         audited=DeleteRecordsRequest(topic=topic.name, topic_id=topic.topic_id),

@@ -7,20 +7,12 @@ group uses. `node.api.access.group_rights` decides which of those topics count.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
 
 from node.api.access.admission import Admission
-from node.api.access.changes import admitted_change
 from node.api.access.group_rights import (
     consumable,
     is_granted,
@@ -114,20 +106,17 @@ class GroupApi:
 
     async def sync(self, name: str, request: GroupSync, context: RequestContext) -> GroupSynced:
         """Returns when the leader's assignment is replicated."""
-        async with self._open("SyncGroup", name, context, Action.CONSUME, [request.claim]) as (
-            term,
-            group,
-        ):
+        async with self._open("SyncGroup", name, context, claims=[request.claim]) as (term, group):
             return await self._coordinator.membership.sync(term, group, request)
 
     async def heartbeat(self, name: str, claim: MemberClaim, context: RequestContext) -> None:
-        async with self._open("Heartbeat", name, context, Action.CONSUME, [claim]) as (term, group):
+        async with self._open("Heartbeat", name, context, claims=[claim]) as (term, group):
             group.machine.heartbeat(claim, term.now_ms)
 
     async def leave(
         self, name: str, claims: Sequence[MemberClaim], context: RequestContext
     ) -> list[GroupError | None]:
-        async with self._open("LeaveGroup", name, context, Action.CONSUME, claims) as (term, group):
+        async with self._open("LeaveGroup", name, context, claims=claims) as (term, group):
             return await self._coordinator.membership.leave(term, group, claims)
 
     async def commit(
@@ -140,11 +129,10 @@ class GroupApi:
     ) -> Failures:
         """With `enlist`, the offsets are staged in a transaction. It receives the partitions that
         have passed all checks, and its exceptions pass through."""
-        async with self._open("OffsetCommit", name, context, Action.CONSUME, [claim]) as (
-            term,
-            group,
-        ):
-            failures = self._forbidden("OffsetCommit", context, Action.CONSUME, group, offsets)
+        async with self._open("OffsetCommit", name, context, claims=[claim]) as (term, group):
+            failures = self._denied_partitions(
+                "OffsetCommit", context, Action.CONSUME, group, offsets
+            )
             allowed = {key: offset for key, offset in offsets.items() if key not in failures}
             commits, principal = self._coordinator.commits, context.principal.name
             return failures | await commits.commit(term, group, claim, allowed, principal, enlist)
@@ -160,7 +148,9 @@ class GroupApi:
                 rights = topic_rights(Action.DESCRIBE, group, sorted(group.topics))
                 topics = [right.topic for right in rights if right.topic and context.has(right)]
                 return await commits.fetch(term, group, commits.partitions_of(topics))
-            failures = self._forbidden("OffsetFetch", context, Action.DESCRIBE, group, partitions)
+            failures = self._denied_partitions(
+                "OffsetFetch", context, Action.DESCRIBE, group, partitions
+            )
             allowed = [one for one in partitions if one not in failures]
             offsets, conflicts = await commits.fetch(term, group, allowed)
             return offsets, failures | conflicts
@@ -215,7 +205,7 @@ class GroupApi:
             is_allowed = may_delete_any or may_use(Action.ADMIN, group, context)
             self._require("OffsetDelete", context, is_allowed)
             action = Action.DESCRIBE if may_delete_any else Action.ADMIN
-            failures = self._forbidden("OffsetDelete", context, action, group, partitions)
+            failures = self._denied_partitions("OffsetDelete", context, action, group, partitions)
             allowed = [one for one in partitions if one not in failures]
             removal = self._coordinator.removal
             return failures | await self._audited(
@@ -228,10 +218,12 @@ class GroupApi:
         operation: str,
         name: str,
         context: RequestContext,
-        action: Action | None,
+        action: Action | None = Action.CONSUME,
         claims: Sequence[MemberClaim] = (),
     ) -> AsyncIterator[tuple[CoordinatorTerm, HostedGroup]]:
-        """The block begins in the same turn as the check, so the group cannot gain a topic in
+        """Admits the call, and checks `action` on the group unless it is None.
+
+        Nothing is awaited between the check and the block, so the group cannot gain a topic in
         between. The coordinator leads the controller, so its ACL entries are current."""
         with await self._admission.admit(operation, context):
             try:
@@ -259,9 +251,7 @@ class GroupApi:
 
         audited = AuditedObject(kind=GROUP_KIND, name=group.key)
         try:
-            return await admitted_change(
-                self._admission, operation, context, audited=audited, needs=tuple, run=translated
-            )
+            return await self._admission.run_change(operation, context, audited, tuple, translated)
         except RequestRefused as refused:
             if isinstance(refused.__cause__, GroupRefused):
                 raise refused.__cause__ from None
@@ -271,9 +261,10 @@ class GroupApi:
         if not is_allowed:
             # The denial does not name the topic, which the caller may not know.
             text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
-            raise self._denial(operation, context, denied(text))
+            self._admission.record_denial(operation, context, refused := denied(text))
+            raise refused
 
-    def _forbidden(
+    def _denied_partitions(
         self,
         operation: str,
         context: RequestContext,
@@ -285,11 +276,7 @@ class GroupApi:
         rights = topic_rights(action, group, dict.fromkeys(topic for topic, _ in partitions))
         lacking = [right for right in rights if not context.has(right)]
         if lacking:
-            self._denial(operation, context, missing_right(context, lacking[0]))
+            self._admission.record_denial(operation, context, missing_right(context, lacking[0]))
         topics = {right.topic for right in lacking}
         refused = GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED)
         return {name: refused for name in partitions if name[0] in topics}
-
-    def _denial(self, operation: str, context: RequestContext, why: RequestRefused) -> Exception:
-        self._admission.record_denial(operation, context, why)
-        return why

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import AccessRule
+from node.api.access.rules import READ_TOPIC, AccessRule
 from node.api.access.ticket import Ticket
 from node.api.auth.permissions import Action
 from node.api.auth.quotas import Traffic
@@ -22,7 +22,6 @@ from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-_READ = AccessRule(Action.CONSUME)
 _DESCRIBE = AccessRule(Action.DESCRIBE, via_subscription=True)
 _STEP_PARTITIONS = 500
 
@@ -67,7 +66,9 @@ class LogReadingApi:
         with AS_REFUSALS:
             if context.authorizer is not None:  # The right may have ended during the wait.
                 with await self._admission.admit("Read", context) as ticket:
-                    await self._admission.authorize(ticket, pb.ReadRequest(topic=one.name), _READ)
+                    await self._admission.authorize(
+                        ticket, pb.ReadRequest(topic=one.name), READ_TOPIC
+                    )
             return await self._service.read(one, context, bytes_max)
 
     def count_sent(self, delivery: wire.Delivery, size: int, context: RequestContext) -> None:
@@ -103,7 +104,7 @@ class LogReadingApi:
     async def _topic(self, name: str, ticket: Ticket, deadline: Deadline) -> Topic | RequestRefused:
         request = pb.ReadRequest(topic=name)
         try:
-            await self._admission.authorize(ticket, request, _READ)
+            await self._admission.authorize(ticket, request, READ_TOPIC)
             topic = await self._router.topic(request.topic, None, deadline)
         except RequestRefused as refused:
             return refused

@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import AccessRule, denied
+from node.api.access.rules import PRODUCE, denied
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.options import AuthMode
-from node.api.auth.permissions import ANONYMOUS, Action, Permission
+from node.api.auth.permissions import ANONYMOUS
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.counters import NodeCounters
@@ -26,7 +26,6 @@ from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1 import wire_pb2 as wire
 
-_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
 # A token has 63 bits: a MAC, and then the producer id.
 _ID_BITS, _MAC_BITS = 36, 27
 
@@ -96,7 +95,7 @@ class LogWritingApi:
         """Checks the caller's right and finds the limits, before a batch is decoded."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
             request = wire.ProduceRequest(topic=topic)
-            await self._admission.authorize(ticket, request, _PRODUCE)
+            await self._admission.authorize(ticket, request, PRODUCE)
             deadline = Deadline.of(context)
             found = await self._router.topic(request.topic, None, deadline)
             found = await self._router.with_partition(found, partition, deadline)
@@ -112,15 +111,15 @@ class LogWritingApi:
         sequence: SelfFencedSequence | None,
         context: RequestContext,
     ) -> asyncio.Future[wire.ProduceResponse]:
-        """Returns once the batch has its place. The future is done when it is durable or failed."""
+        """Returns once the batch is queued. The future is done when it is durable or failed."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
             request = wire.ProduceRequest(
                 topic=target.topic, topic_id=target.topic_id, partition=target.partition
             )
             received = ReceivedProduce(request, batch)
             if context.authorizer is not None:
-                await self._admission.authorize(ticket, request, _PRODUCE)
-                await self._admission.authorize_replies(ticket, received)
+                await self._admission.authorize(ticket, request, PRODUCE)
+                await self._admission.authorize_replies(ticket, target.topic, batch)
             transaction = None if sequence is None else sequence.transaction
             if sequence is not None:
                 if transaction is None:
@@ -137,9 +136,7 @@ class LogWritingApi:
             raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
         await self._router.ensure_cluster_version(features.SELF_FENCING)
 
-    def _owner_rule(
-        self, sequence: SelfFencedSequence, context: RequestContext
-    ) -> tuple[Permission, ...]:
+    def _owner_rule(self, sequence: SelfFencedSequence, context: RequestContext) -> tuple[()]:
         if not self._is_owned(sequence.token, context):
             raise denied(f"producer {sequence.token} was not opened by the caller")
         return ()

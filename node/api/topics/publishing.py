@@ -7,7 +7,7 @@ from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.producers import ProducerOwnership
-from node.api.access.rules import AccessRule
+from node.api.access.rules import PRODUCE, AccessRule
 from node.api.access.ticket import Ticket
 from node.api.admin.connections.calls import ClientActivity
 from node.api.auth.namespace_usage import NamespaceUsage
@@ -19,6 +19,7 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import HOLD_S, Send
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
+from node.log.produce.producers import ProducerService
 from node.log.produce.publications import PublishedRecord as Published
 from node.log.produce.publisher import Publisher
 from node.log.produce.service import ProduceService
@@ -26,30 +27,35 @@ from node.log.produce.unary import UnaryProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.records_pb2 import Record
 
-__all__ = ["PublishApi", "Published", "PublisherApi"]
-
-_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
+__all__ = ["PublishApi", "Published"]
 
 
 class PublishApi:
-    """Implements `BrokerApi.publish` and `BrokerApi.publish_stream`."""
+    """Opens producers and stores their records."""
 
     def __init__(
         self,
         service: ProduceService,
         unary: UnaryProduce,
+        publisher: Publisher,
+        producers: ProducerService,
         admission: Admission,
-        ownership: ProducerOwnership,
         usage: NamespaceUsage,
     ) -> None:
         self._service = service
         self._unary = unary
+        self._publisher = publisher
         self._admission = admission
         self._quotas = admission.quotas
         self._usage = usage
-        self._rules = _PRODUCE, ownership.identity_rule
+        ownership = ProducerOwnership(producers, admission)
+        on_topics = AccessRule(Action.PRODUCE, "topics", is_for_sending=True)
+        self.open_producer = admission.query(
+            "OpenProducer", ownership.open, on_topics, AccessRule(None, "name"), ownership.name_rule
+        )
+        self._rules = PRODUCE, ownership.identity_rule
 
-    async def publish(
+    async def publish_batch(
         self, received: ReceivedProduce, context: RequestContext
     ) -> wire.ProduceResponse:
         """Stores one batch, and returns when it is durable on a majority of the replicas."""
@@ -62,6 +68,32 @@ class PublishApi:
             response = await self._unary.produce(received, context)
             context.client.stored(response)
             return response
+
+    async def publish(
+        self,
+        topic: str,
+        records: Sequence[Record],
+        context: RequestContext,
+        *,
+        topic_id: str | None = None,
+    ) -> list[Published | RequestRefused]:
+        """Stores an adapter's records in shared batches, and returns one result for each.
+
+        The records keep their order within each partition. The call raises RequestRefused only if
+        it accepts none of them, for example because of the caller's rights or quotas.
+        """
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            topic = context.qualify(topic)
+            encoded = [record.SerializeToString() for record in records]
+            if context.authorizer is not None:
+                batch = batch_of(encoded)
+                self._quotas.check(context.principal, Traffic.PRODUCE)
+                self._quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
+                await self._admission.authorize(ticket, wire.ProduceRequest(topic=topic), PRODUCE)
+                await self._admission.authorize_replies(ticket, topic, batch)
+            self._usage.check(topic)
+            context.client.published += len(records)
+            return await self._publisher.publish(topic, topic_id, records, encoded, context)
 
     async def publish_stream(
         self,
@@ -94,9 +126,9 @@ class PublishApi:
     async def _authorize(self, ticket: Ticket, received: ReceivedProduce) -> None:
         await self._admission.authorize(ticket, received.request, *self._rules)
         if ticket.context.authorizer is not None:
-            await self._service.check_size(received.batch or b"", BYTES_LIMIT)
+            await self._service.check_size(batch := received.batch or b"", BYTES_LIMIT)
             with AS_REFUSALS:
-                await self._admission.authorize_replies(ticket, received)
+                await self._admission.authorize_replies(ticket, received.request.topic, batch)
         self._usage.check(ticket.context.qualify(received.request.topic))
 
     async def _paced(
@@ -119,45 +151,6 @@ class PublishApi:
             if paused_s == paused_before_s:
                 paused_s = 0.0
             yield received
-
-
-class PublisherApi:
-    """Publishes single messages for protocol adapters, in batches that all callers share."""
-
-    def __init__(self, publisher: Publisher, admission: Admission, usage: NamespaceUsage) -> None:
-        self._publisher = publisher
-        self._admission = admission
-        self._quotas = admission.quotas
-        self._usage = usage
-
-    async def publish(
-        self,
-        topic: str,
-        records: Sequence[Record],
-        context: RequestContext,
-        *,
-        topic_id: str | None = None,
-    ) -> list[Published | RequestRefused]:
-        """Returns one result for each record, once those that are stored are durable.
-
-        The records keep their order within each partition. The call raises RequestRefused only if
-        it accepts none of them, for example because of the caller's rights or quotas.
-        """
-        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
-            topic = context.qualify(topic)
-            encoded = [record.SerializeToString() for record in records]
-            if context.authorizer is not None:
-                await self._admit(ticket, topic, encoded)
-            self._usage.check(topic)
-            context.client.published += len(records)
-            return await self._publisher.publish(topic, topic_id, records, encoded, context)
-
-    async def _admit(self, ticket: Ticket, topic: str, encoded: Sequence[bytes]) -> None:
-        received = ReceivedProduce(wire.ProduceRequest(topic=topic), batch_of(encoded))
-        self._quotas.check(ticket.context.principal, Traffic.PRODUCE)
-        self._quotas.charge(ticket.context.principal, Traffic.PRODUCE, _size(received))
-        await self._admission.authorize(ticket, received.request, _PRODUCE)
-        await self._admission.authorize_replies(ticket, received)
 
 
 def _send_counted(

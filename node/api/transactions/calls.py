@@ -8,7 +8,7 @@ from functools import partial
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import AUTHENTICATED, AccessRule, Rule, missing_right
+from node.api.access.rules import AUTHENTICATED, CONSUME, PRODUCE, Rule, missing_right
 from node.api.access.ticket import Ticket
 from node.api.access.transaction_callers import (
     auditing_denial,
@@ -29,7 +29,6 @@ from node.base.background.timing import QUICK_RETRY_S
 from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
-from node.base.rpc.produce_request import ReceivedProduce
 from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
 from node.messaging.transactions.inspection import Found
@@ -37,7 +36,6 @@ from node.messaging.transactions.service import TransactionService
 from node.messaging.transactions.steps import TIMEOUT_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
 from node.messaging.transactions.work import PlannedBatch
 from node.store.metadata.objects.schedule_sessions import CREATING_PREFIX
-from node.v1 import wire_pb2 as wire
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
@@ -46,8 +44,6 @@ __all__ = ["TIMEOUT_MS_MAX", "ProducerEpoch", "TransactionApi"]
 STEP_ITEMS_MAX = 20_000
 SESSION_BYTES_MAX = 64
 
-_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
-_CONSUME = AccessRule(Action.CONSUME, "topic", "subscription")
 
 AckResolver = Callable[[AckRequest, Call], Awaitable[Rule]]
 _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
@@ -76,8 +72,8 @@ class TransactionApi:
         self._admission = admission
         self._usage = usage
         # These are the idle sessions of buffered transactions, each with its last number.
-        self._sessions: list[tuple[str, int]] = []
-        self.fenced = FencedTransactionApi(service.fenced, admission)
+        self._idle_sessions: list[tuple[str, int]] = []
+        self.fenced = FencedTransactionApi(service.router, service.coordinators, admission)
         query = admission.query
         self.open_transactional_producer = query(
             "OpenTransactionalProducer", self._open, namespace_rule
@@ -141,7 +137,7 @@ class TransactionApi:
                 if first:
                     await asyncio.sleep(0)
                 publisher.check(messages[first : first + _CHECKED_AT_ONCE])
-            await self._commit_once(ticket, messages, (), acks, session)
+            await self._commit(ticket, messages, (), acks, session)
 
     def new_creating_session(self) -> str:
         """Returns a session for one transaction, whose outcome pending schedules can await."""
@@ -150,11 +146,11 @@ class TransactionApi:
     async def commit_planned(
         self, planned: Sequence[PlannedBatch], acks: Sequence[AckRequest], context: RequestContext
     ) -> None:
-        """Does the same for batches that another part of the API has admitted."""
+        """Works like `commit_buffered` for batches that the caller has already admitted."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
-            await self._commit_once(ticket, (), planned, acks)
+            await self._commit(ticket, (), planned, acks)
 
-    async def _commit_once(
+    async def _commit(
         self,
         ticket: Ticket,
         messages: Sequence[RoutedMessage],
@@ -162,29 +158,18 @@ class TransactionApi:
         acks: Sequence[AckRequest],
         own_session: str = "",
     ) -> None:
+        """Runs a whole transaction as one step, and retries it until the deadline."""
         context = ticket.context
         step = pb.TransactRequest(
             acks=acks, end=pb.TRANSACTION_END_COMMIT, timeout_ms=int(2_000 * PATIENCE_S)
         )
         await self._authorize(ticket, step)
-        if self._sessions and not own_session:
-            session, number = self._sessions.pop()
+        if self._idle_sessions and not own_session:
+            session, number = self._idle_sessions.pop()
         else:
             session, number = own_session or self._new_session(), 0
         step.session, step.number = session, number + 1
         deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
-        if await self._commit(step, messages, planned, context, deadline) and not own_session:
-            self._sessions.append((session, step.number))
-
-    async def _commit(
-        self,
-        step: pb.TransactRequest,
-        messages: Sequence[RoutedMessage],
-        planned: Sequence[PlannedBatch],
-        context: RequestContext,
-        deadline: Deadline,
-    ) -> bool:
-        """Returns whether the commit has reached all partitions."""
         caller, is_in_doubt = session_caller(step.session, context), False
         transact, user = self._service.steps.transact, context.restricted_user
         run = partial(
@@ -198,17 +183,17 @@ class TransactionApi:
                 if refused.reason == "TRANSACTION_ABORTED":
                     raise
                 is_in_doubt |= not error.outcome_known
-                if (
-                    not error.retriable
-                    or not deadline.left_s()
-                    or refused.reason == "NODE_DRAINING"
-                ):
+                may_retry = error.retriable and refused.reason != "NODE_DRAINING"
+                if not (may_retry and deadline.left_s()):
                     if is_in_doubt:
                         raise RequestRefused("OUTCOME_UNKNOWN", error.message) from None
                     raise
                 await asyncio.sleep(QUICK_RETRY_S)
             else:
-                return response.state == pb.TRANSACTION_STATE_COMMITTED
+                # A session can be reused once its commit has reached all partitions.
+                if response.state == pb.TRANSACTION_STATE_COMMITTED and not own_session:
+                    self._idle_sessions.append((session, step.number))
+                return
 
     async def _charged(
         self,
@@ -233,27 +218,26 @@ class TransactionApi:
         for number, records in enumerate(step.records):
             if number:
                 await asyncio.sleep(0)
-            await admission.authorize(ticket, records, _PRODUCE)
+            await admission.authorize(ticket, records, PRODUCE)
             self._usage.check(context.qualify(records.topic))
             batch = records.batch.SerializeToString()
             if is_costly(batch):
                 await self._routing.work.run(check_size(batch, BYTES_LIMIT))
             if context.authorizer is not None:
                 admission.quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
-                received = ReceivedProduce(wire.ProduceRequest(topic=records.topic), batch)
-                await admission.authorize_replies(ticket, received)
+                await admission.authorize_replies(ticket, records.topic, batch)
         for acks in step.acks:
             rule = await self._resolve_acks(acks, context)
             await admission.authorize(ticket, acks, rule, admission.reply_rule.of_settlements)
         for positions in step.positions:
-            await admission.authorize(ticket, positions, _CONSUME)
+            await admission.authorize(ticket, positions, CONSUME)
 
     async def _open(
         self, request: pb.OpenTransactionalProducerRequest, context: RequestContext
     ) -> pb.OpenTransactionalProducerResponse:
         caller = named_caller(request.namespace, request.transactional_id, context)
         with auditing_denial(self._admission, Ticket("OpenTransactionalProducer", context)):
-            opened = await self._service.fenced.open(caller, TIMEOUT_MS, None, Deadline.of(context))
+            opened = await self.fenced.new_epoch(caller, TIMEOUT_MS, None, Deadline.of(context))
         producer = pb.TransactionalProducer(
             transactional_id=request.transactional_id,
             namespace=caller.key.partition("/")[0],

@@ -1,23 +1,34 @@
-"""Admits the transactional calls of producers that choose their partitions, as Kafka's do."""
+"""Serves the transactional calls of producers that choose their partitions, as Kafka's do."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
+from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.ticket import Ticket
-from node.api.access.transaction_callers import id_key, named_caller
-from node.api.access.transaction_rights import transactional_id_right
+from node.api.access.transaction_callers import id_key, id_right, named_caller
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import check_within
-from node.messaging.transactions.coordinators import Caller
-from node.messaging.transactions.fenced import FencedProducers, ProducerEpoch
+from node.messaging.transactions.coordinators import Caller, Coordinators
+from node.messaging.transactions.participants import ref_of
+from node.messaging.transactions.placement import group_among
 from node.messaging.transactions.steps import TIMEOUT_MS_MAX
 from node.partition.commands import TransactionRef
+from node.store.metadata.partition_router import PartitionRouter
+from node.v1 import transactions_pb2 as own
 
 __all__ = ["FencedTransactionApi", "ProducerEpoch", "TransactionRef"]
+
+
+class ProducerEpoch(NamedTuple):
+    """Identifies one process that uses a transactional id. Epochs start at 0."""
+
+    producer_id: int
+    epoch: int
 
 
 class FencedTransactionApi:
@@ -28,8 +39,11 @@ class FencedTransactionApi:
     and TRANSACTION_NOT_OPEN if it does not fit the transaction's state.
     """
 
-    def __init__(self, producers: FencedProducers, admission: Admission) -> None:
-        self._producers = producers
+    def __init__(
+        self, router: PartitionRouter, coordinators: Coordinators, admission: Admission
+    ) -> None:
+        self._router = router
+        self._coordinators = coordinators
         self._admission = admission
 
     async def open(
@@ -44,7 +58,15 @@ class FencedTransactionApi:
         with AS_REFUSALS, await self._admission.admit("OpenTransactionalProducer", context) as held:
             caller = await self._caller(held, transactional_id)
             check_within("timeout_ms", timeout_ms, 1, TIMEOUT_MS_MAX)
-            return await self._producers.open(caller, timeout_ms, current, Deadline.of(context))
+            return await self.new_epoch(caller, timeout_ms, current, Deadline.of(context))
+
+    async def new_epoch(
+        self, caller: Caller, timeout_ms: int, current: ProducerEpoch | None, deadline: Deadline
+    ) -> ProducerEpoch:
+        """Serves an admitted caller, once the id's last transaction has ended in all partitions."""
+        command = self._command(caller, current)
+        command.open.timeout_ms = timeout_ms
+        return _producer(await self._coordinators.ask(command, deadline))
 
     async def join(
         self,
@@ -60,15 +82,13 @@ class FencedTransactionApi:
         `must_exist`, it only verifies that. The calls that write check the rights on topics."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             caller = await self._caller(ticket, transactional_id)
-            named = [(context.qualify(topic), partition) for topic, partition in partitions]
-            return await self._producers.join(
-                caller,
-                producer,
-                named,
-                Deadline.of(context),
-                must_exist=must_exist,
-                may_begin=may_begin,
-            )
+            command, deadline = self._command(caller, producer), Deadline.of(context)
+            command.join.only_verifies, command.join.never_begins = must_exist, not may_begin
+            for name, partition in partitions:
+                topic = await self._router.topic(context.qualify(name), None, deadline)
+                topic = await self._router.with_partition(topic, partition, deadline)
+                command.join.participants.append(self._router.group_id(topic, partition))
+            return ref_of(caller.key, (await self._coordinators.ask(command, deadline)).transaction)
 
     async def end(
         self,
@@ -85,26 +105,35 @@ class FencedTransactionApi:
         With a `number`, this raises OPERATION_CONFLICT if another transaction is open."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             caller = await self._caller(ticket, transactional_id)
-            return await self._producers.end(
-                caller,
-                producer,
-                Deadline.of(context),
-                commit=commit,
-                raises_epoch=raises_epoch,
-                number=number,
-            )
+            command = self._command(caller, producer)
+            command.decide.commit, command.decide.raises_epoch = commit, raises_epoch
+            command.decide.number = number
+            return _producer(await self._coordinators.ask(command, Deadline.of(context)))
 
     async def check_available(self, context: RequestContext) -> None:
         """Raises FEATURE_NOT_ENABLED while a node is too old for transactions."""
         with AS_REFUSALS, await self._admission.admit("OpenTransactionalProducer", context):
-            await self._producers.check_available()
+            await self._router.ensure_cluster_version(features.TRANSACTIONS)
 
     def coordinator_node(self, transactional_id: str, context: RequestContext) -> int:
         """Returns the member that serves the id without forwarding, or 0 if none is known."""
-        return self._producers.leader_of(id_key("", transactional_id, context))
+        key = id_key("", transactional_id, context)
+        topic = self._coordinators.placement.known
+        leadership = topic and self._router.leadership(group_among(topic.group_ids, key))
+        return leadership[0] if leadership else 0
 
     async def _caller(self, ticket: Ticket, transactional_id: str) -> Caller:
         context = ticket.context
-        right = transactional_id_right(Action.PRODUCE, context.namespace, transactional_id)
+        right = id_right(Action.PRODUCE, f"{context.namespace}/{transactional_id}")
         await self._admission.authorize(ticket, None, lambda *_: (right,))
         return named_caller("", transactional_id, context)
+
+    def _command(self, caller: Caller, producer: ProducerEpoch | None) -> own.CoordinatorCommand:
+        command = self._coordinators.command(caller)
+        if producer is not None:
+            command.client.producer.producer_id, command.client.producer.epoch = producer
+        return command
+
+
+def _producer(reply: own.CoordinatorReply) -> ProducerEpoch:
+    return ProducerEpoch(reply.producer.producer_id, reply.producer.epoch)

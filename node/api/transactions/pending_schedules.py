@@ -1,4 +1,9 @@
-"""Makes the creation of schedules part of a transaction that an adapter has buffered."""
+"""Makes the creation of schedules part of a transaction that an adapter has buffered.
+
+Schedules are catalog rows, which a transaction cannot write. They are therefore stored as pending
+before the commit, and activated or deleted once its outcome is known. If this node fails or does
+not learn the outcome, the schedule timer asks the transaction's coordinator and does that instead.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
+from node.api.access.admission import ApiCall
 from node.api.context import RequestContext
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -16,24 +22,18 @@ from node.messaging.schedules.service import ScheduleService
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 # Runs an idempotent call, and retries it with a new context while the cluster is unavailable.
-Retrier = Callable[[Callable[[RequestContext], Awaitable[object]]], Awaitable[object]]
+Retrier = Callable[[Callable[[RequestContext], Awaitable[Schedule]]], Awaitable[Schedule]]
 
 
 class PendingSchedules:
-    """Stores the schedules of one transaction as pending, and then activates or deletes them.
-
-    `create` stores one pending schedule and appends it to `created`.
-    """
+    """Stores the schedules of one transaction as pending, and then activates or deletes them."""
 
     def __init__(
-        self,
-        service: ScheduleService,
-        create: Callable[[CreateScheduleRequest, RequestContext], Awaitable[object]],
-        created: list[Schedule],
+        self, service: ScheduleService, create: ApiCall[CreateScheduleRequest, Schedule]
     ) -> None:
         self._service = service
         self._create = create
-        self._created = created
+        self._stored: list[Schedule] = []
 
     @asynccontextmanager
     async def committing(
@@ -56,24 +56,24 @@ class PendingSchedules:
         async def store(request: CreateScheduleRequest) -> None:
             try:
                 if not failures and deadline.left_s():
-                    await retry(partial(self._create, request))
+                    self._stored.append(await retry(partial(self._create, request)))
             except RequestRefused as refused:
                 failures.append(refused)
 
         await ask_all(requests, store)
         if failures and failures[0].error.outcome_known:
             raise failures[0]
-        # Whatever has been stored, it cannot take effect without the commit.
+        # A pending schedule has no effect without the commit, so the outcome is a certain abort.
         if failures or not deadline.left_s():
             why = failures[0].error.message if failures else "it took too long"
             raise RequestRefused("TRANSACTION_ABORTED", f"a schedule was not stored: {why}")
 
     async def _conclude(self, *, is_committed: bool) -> None:
-        """Failures are ignored, because the timer concludes the schedules that remain pending."""
+        """Activates or deletes the schedules. The timer handles those for which this fails."""
         deadline = Deadline(HOLD_S)
 
         async def conclude(schedule: Schedule) -> None:
-            if deadline.left_s():
+            if schedule.is_pending and deadline.left_s():
                 await self._service.conclude(schedule, deadline, is_committed=is_committed)
 
-        await ask_all(self._created, conclude)
+        await ask_all(self._stored, conclude)

@@ -13,7 +13,6 @@ from node.messaging.routing.copies import CopySender
 from node.messaging.transactions.attempts import RunningAttempts
 from node.messaging.transactions.coordinators import Coordinators
 from node.messaging.transactions.driver import CoordinatorDriver
-from node.messaging.transactions.fenced import FencedProducers
 from node.messaging.transactions.holds import CommitHolds
 from node.messaging.transactions.inspection import TransactionInspector
 from node.messaging.transactions.orphans import OrphanSweeper
@@ -54,7 +53,7 @@ class TransactionService:
             ProducerIds(cluster),
             random,
         )
-        self.fenced = FencedProducers(router, coordinators)
+        self.router, self.coordinators = router, coordinators
         self.inspector = TransactionInspector(router, coordinators)
         self.holds = CommitHolds(coordinators, self.inspector)
         self.steps = StepRunner(
