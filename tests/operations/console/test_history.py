@@ -40,3 +40,8 @@ async def test_a_past_backlog_is_shown_after_a_restart(console, client, cluster)
     await console.press("Now")
     await expect(console.main.locator(".legend").first).to_contain_text("Backlog 0")
     await expect(console.main).not_to_contain_text("Collecting samples")
+    async with console.page.expect_response("**/GetStatisticsHistory") as answered:
+        await console.press("24 h")
+    assert (await answered.value).ok
+    await expect(console.main.locator(".legend").first).to_contain_text("Backlog 0")
+    await console.photograph("day")
