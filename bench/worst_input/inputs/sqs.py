@@ -101,6 +101,11 @@ async def largest_header(node: ProbedNode) -> str:
     return await _receive(node, "header", Record(headers=[header]), 1, "All")
 
 
+async def largest_binary_header(node: ProbedNode) -> str:
+    header = Header(name="h", value=b"\xff" * _RECORD_BYTES)
+    return await _receive(node, "binary-header", Record(headers=[header]), 1, "All")
+
+
 async def most_headers_and_name_patterns(node: ProbedNode) -> str:
     stem, value = "h" * 190, b"?" * 8
     headers = [Header(name=f"{stem}{n}", value=value, type=HEADER_TYPE_DOUBLE) for n in range(999)]

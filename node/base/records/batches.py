@@ -143,7 +143,9 @@ class BatchCutter:
     """Parses a batch once for many selections."""
 
     def __init__(self, batch: bytes, *, uncompressed_bytes_max: int) -> None:
-        self._opened = open_batch(batch, uncompressed_bytes_max)
+        self._opened = parse(wire.OpaqueRecordBatch, batch)
+        self.size_bytes = len(batch) + self._opened.uncompressed_bytes
+        _expand(self._opened, uncompressed_bytes_max)
 
     def select(self, places: Sequence[int]) -> bytes:
         """Returns an uncompressed batch of the records at these ascending places."""
@@ -155,10 +157,6 @@ class BatchCutter:
         selected = wire.OpaqueRecordBatch.FromString(select_records(opened, places))
         selected.offset_deltas.extend(place - places[0] for place in places)
         return selected.SerializeToString()
-
-    @property
-    def size_bytes(self) -> int:
-        return self._opened.ByteSize()
 
 
 def records_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[bytes]:

@@ -94,6 +94,7 @@ class ApiConnection(web.RequestHandler):
         self._protocol = protocol
         self._number = 0
         self._unparsed = bytearray()
+        self._is_parsing = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         node = self._node
@@ -117,22 +118,38 @@ class ApiConnection(web.RequestHandler):
         elif is_quick and not self.turns.is_exhausted:
             self.turns.run(partial(super().data_received, data))
         elif data and self.transport is not None:
-            is_parsing = bool(self._unparsed)
             self._unparsed += data
             self.transport.pause_reading()
-            if not is_parsing:
-                self.turns.start(self._parse_in_steps())
+            self._start_parsing()
+
+    def resume_reading(self, *arguments: bool, **keywords: bool) -> None:
+        """The socket stays paused until the input that was held back has been parsed."""
+        if not self._unparsed:
+            super().resume_reading(*arguments, **keywords)
+        elif self._reading_paused:
+            self._reading_paused = False
+            asyncio.get_running_loop().call_soon(self._start_parsing)
+
+    def _start_parsing(self) -> None:
+        if self._unparsed and not self._is_parsing:
+            self._is_parsing = True
+            self.turns.start(self._parse_in_steps())
 
     def _parse_in_steps(self) -> Steps[None]:
-        """Each chunk of a body costs microseconds, and takes as little as two short lines."""
-        while self.transport is not None:
+        """Each chunk of a body costs microseconds, and takes as little as two short lines.
+
+        A paused parser gets no input, because it would keep it and later parse all of it at once.
+        """
+        while self.transport is not None and not self._reading_paused:
             super().data_received(bytes(self._unparsed[:_STEP_BYTES]))
             del self._unparsed[:_STEP_BYTES]
             if not self._unparsed:
+                self._is_parsing = False  # A TLS transport may deliver input when it resumes.
                 if not (self._reading_paused or getattr(self, "_buffer_paused", False)):
                     self.transport.resume_reading()
                 return
             yield 0
+        self._is_parsing = False
 
     def handle_error(
         self,

@@ -142,11 +142,12 @@ def md5_of(data: bytes) -> str:
 
 def md5_of_attributes(attributes: Attributes) -> str:
     """Returns the digest that SDKs compute to verify attributes."""
-    parts: list[bytes] = []
+    digest = hashlib.md5(usedforsecurity=False)
     for name, attribute in sorted(attributes.items()):
-        parts += _sized(name.encode()), _sized(attribute.data_type.encode())
-        parts += b"\x02" if attribute.is_binary else b"\x01", _sized(attribute.value)
-    return md5_of(b"".join(parts))
+        kind, size = b"\x02" if attribute.is_binary else b"\x01", len(attribute.value).to_bytes(4)
+        digest.update(_sized(name.encode()) + _sized(attribute.data_type.encode()) + kind + size)
+        digest.update(attribute.value)
+    return digest.hexdigest()
 
 
 def _sized(data: bytes) -> bytes:

@@ -123,17 +123,22 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
     return record
 
 
+def base64_text(data: bytes) -> Steps[str]:
+    pieces = (data[at : at + 3 * STEP_BYTES] for at in range(0, len(data), 3 * STEP_BYTES))
+    yield from append_parts(encoded := bytearray(), map(base64.b64encode, pieces))
+    text = encoded.decode()
+    yield from pass_over(len(text))
+    return text
+
+
 def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> Steps[StoredMessage]:
     """Returns the message of any record. What SQS cannot represent is encoded or left out."""
     body = record.value
     text = yield from _text(body)
     is_base64 = text is None
     if text is None:
-        pieces = (body[at : at + 3 * STEP_BYTES] for at in range(0, len(body), 3 * STEP_BYTES))
-        yield from append_parts(encoded := bytearray(), map(base64.b64encode, pieces))
-        body = bytes(encoded)
-        yield from pass_over(len(body))
-        text = body.decode()
+        text = yield from base64_text(body)
+        body = text.encode()
         yield from pass_over(len(body))
     message = SqsMessage(body, {})
     stored = StoredMessage(message, text, is_base64)

@@ -7,7 +7,7 @@ import asyncio
 from node.api.broker import BrokerApi
 from node.api.records import DeliveredRecord, decode_delivery
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps, pass_over
+from node.base.work.steps import STEP_BYTES, Steps, pass_over
 from node.protocols.sqs import messages
 from node.protocols.sqs.call import SqsCall, integer
 from node.protocols.sqs.identifiers import uuid_text
@@ -59,6 +59,7 @@ class MessageReceiver:
         if sum(len(delivery.batch) for delivery in response.deliveries) > _LARGE_BYTES:
             await self._expanding.acquire()
             call.on_end = self._expanding.release
+            await asyncio.sleep(0)  # The pull has just copied the batches several times.
         return {"Messages": await self._api.work.run(self._messages(response, queue, call))}
 
     def _messages(
@@ -181,6 +182,12 @@ def _message(stored: StoredMessage, receipt: str, wanted: NameFilter) -> Steps[P
         yield from pass_over(size)
         result["MD5OfMessageAttributes"] = md5_of_attributes(attributes)
         yield from pass_over(size)
-        result["MessageAttributes"] = {name: one.on_wire() for name, one in attributes.items()}
+        result["MessageAttributes"] = shown = {}
+        for name, one in attributes.items():
+            if len(one.value) > STEP_BYTES and one.is_binary:
+                text = yield from messages.base64_text(one.value)
+                shown[name] = {"BinaryValue": text, "DataType": one.data_type}
+            else:
+                shown[name] = one.on_wire()
     yield from pass_over(len(message.body))  # The response is rendered next.
     return result

@@ -2,14 +2,18 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from aiohttp import web
 
 from node.api.auth import logins
 from node.api.auth.permissions import AuthMethod, Principal
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import InputTurns
 from node.local_node import free_ports
 from node.protocols.http import transfers
+from node.protocols.http.connection import ApiConnection
 from node.protocols.http.monitoring import MonitoringPort
 
 
@@ -76,3 +80,24 @@ async def test_monitoring_answers_a_probe_that_closes_its_side(request_bytes, st
         await server.close()
     assert answer.split()[1] == status
     assert answer.endswith(ending)
+
+
+async def test_a_paused_parser_gets_its_input_after_the_body_is_read():
+    body = asyncio.get_running_loop().create_future()
+
+    async def read(request):
+        body.set_result(await request.read())
+        await asyncio.Event().wait()
+
+    connection = ApiConnection(
+        web.Server(read, handler_cancellation=True), Mock(turns=InputTurns())
+    )
+    transport = Mock(get_extra_info=lambda *_: None)
+    connection.connection_made(transport)
+    head = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+    connection.data_received(head + (b"64\r\n" + bytes(100) + b"\r\n") * 9_000 + b"0\r\n\r\n")
+    assert connection._unparsed
+    assert not transport.resume_reading.called
+    assert await body == bytes(900_000)
+    assert transport.resume_reading.called
+    connection.connection_lost(None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
@@ -30,6 +30,7 @@ CACHE_BYTES_MAX = 32 << 20
 _ROWS_BYTES_MAX, _ROW_OVERHEAD_BYTES = 8 << 20, 400
 _BATCH_OVERHEAD_BYTES, _RECORD_OVERHEAD_BYTES = 2_000, 150
 _CUTTER_RECORD_BYTES = 48  # an array slot, with room for the array's growth
+_PARSED_RECORDS_MAX = 20_000
 _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many steps
 
 
@@ -173,6 +174,12 @@ class BatchReader:
 
     def records(self, stored: RecordRow) -> Sequence[Record]:
         return self._body(stored).records.records
+
+    def records_at(self, stored: RecordRow, places: Sequence[int]) -> Iterable[Record]:
+        """Parses only these ascending places of a batch with very many records."""
+        if stored.record_count <= _PARSED_RECORDS_MAX:
+            return map(self.records(stored).__getitem__, places)
+        return RecordBatch.FromString(self.select(stored, places)).records.records
 
     def has_keys(self, stored: RecordRow) -> bool:
         batch = self._cache.get(self._owner, stored.base_offset)

@@ -341,8 +341,7 @@ class Classifier:
         if not places or not self._settings.tenant_header:
             return bytes(len(places))
         self._reader.budget.spend(_HEADERS_US * len(places))
-        records = self._reader.records(stored)
-        return tenants_of((records[place] for place in places), self._settings.tenant_header)
+        return tenants_of(self._reader.records_at(stored, places), self._settings.tenant_header)
 
     def _sorting(self, found: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:
         groups = [RecordGroup(found.unwanted_bits, is_unwanted=True)] if found.unwanted_bits else []
