@@ -13,7 +13,7 @@ from node.base.records.ingest import BatchLimits, ingest
 from node.base.work.budget import WorkBudget
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.isolation import SuspectIsolation
-from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.attached import SERVED, AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
@@ -115,7 +115,7 @@ def _selector(credit: Iterable[int]) -> ConsumerSelector:
             changed=lambda _: None,
             wake=lambda: None,
         )
-        consumer.number = number
+        consumer.number, consumer.phase = number, SERVED
         consumer.allow(pb.Allow(records=records, bytes=1 << 30))
         selector.update(consumer)
     return selector

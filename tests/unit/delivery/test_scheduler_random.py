@@ -114,7 +114,7 @@ async def test_exactly_the_deliverable_records_are_leased(
     monkeypatch.setattr(classification, "ROW_OFFSETS_MAX", random.choice((16, 4_096)))
     monkeypatch.setattr(delay, "TIMETABLES_MAX", random.choice((1, 100)))
     monkeypatch.setattr(batch_reader, "CACHE_BYTES_MAX", random.choice((0, 1 << 20)))
-    if seed % 3 == 0:
+    if seed % 4 < 2:
         monkeypatch.setattr(batch_reader, "_PARSED_RECORDS_MAX", 0)
     q = ScheduledQueue(
         tmp_path,
