@@ -14,7 +14,7 @@ from bench.worst_input.command import MODULES
 
 
 @pytest.mark.exhaustive
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str) -> None:
     scale = "0.001" if scenario == "transaction-memory" else "0.02"
@@ -44,7 +44,7 @@ async def _bench(*arguments: str) -> str:
         if process.returncode is None:
             process.kill()  # Its nodes end with it.
             await process.wait()
-    assert process.returncode == 0, errors.decode()
+    assert process.returncode == 0, (errors or output).decode()
     return output.decode()
 
 

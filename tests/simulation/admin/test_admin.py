@@ -390,6 +390,7 @@ def test_a_node_that_stays_behind_is_named() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_node_that_gets_nothing_is_missed_though_it_is_heard() -> None:
     """It told them a wrong address."""
 

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin.monitoring_harness import shop
 from tests.simulation.api.adapters import ANYONE, api_of
@@ -12,6 +14,7 @@ JOBS = "default/jobs"
 LONG = "группа " * 30
 
 
+@pytest.mark.longer
 @shop(partitions=2)
 async def test_any_node_reports_members_and_lag_and_admits_what_it_does_not_know(shop):
     await shop.send(b"a", b"b", b"c")

@@ -76,6 +76,7 @@ async def operate(cluster: SimCluster, cancelled: set[Place]) -> None:
             await ask(cluster, node_id, methods.RELEASE_LEASES, release)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_every_record_is_processed_or_cancelled(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -46,6 +46,7 @@ async def replica_nodes(cluster: SimCluster, node_id: int, topic: str) -> list[l
     return [list(partition.replica_node_ids) for partition in metadata.topics[0].partitions]
 
 
+@pytest.mark.longer
 def test_a_node_is_added_gets_its_share_and_is_drained_and_removed() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "t", partitions=4)
@@ -84,6 +85,7 @@ def test_a_node_is_added_gets_its_share_and_is_drained_and_removed() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_dead_node_is_removed_and_its_replicas_are_made_anew() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "t", partitions=2)
@@ -110,6 +112,7 @@ def test_a_dead_node_is_removed_and_its_replicas_are_made_anew() -> None:
     play(scenario, nodes=4)
 
 
+@pytest.mark.longer
 def test_a_removal_that_would_lose_partitions_is_refused_and_names_them() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "three", partitions=1)

@@ -183,6 +183,7 @@ def test_one_record_from_the_middle_of_a_batch() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_record_of_16_mib_passes_between_nodes() -> None:
     async def scenario(cluster: SimCluster) -> None:
         size = (16 << 20) - 100

@@ -37,6 +37,7 @@ async def factors(client: Client) -> dict[str, tuple[int, int]]:
     }
 
 
+@pytest.mark.longer
 def test_defaults_follow_the_cluster_and_chosen_factors_are_reported() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with await ClusterBackend(cluster).connect() as client:

@@ -16,6 +16,7 @@ async def groups(s, **arguments):
     return [(one.source_subscription, one.reason, one.record_count) for one in summary.groups]
 
 
+@pytest.mark.longer
 @shop(partitions=2)
 async def test_groups_are_counted_in_pages_and_redriven_exactly(s):
     await s.queue("q")

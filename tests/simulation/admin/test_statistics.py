@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.api.admin import leader_sample
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
@@ -13,6 +15,7 @@ def total(response, counter):
     return sum(node.counters[counter] for node in response.nodes)
 
 
+@pytest.mark.longer
 @shop(partitions=3)
 async def test_statistics_add_up_over_nodes_and_put_problems_first(s):
     await s.queue("idle")

@@ -57,6 +57,7 @@ def test_large_messages_of_blocked_publishers_stay_in_their_sockets(at_quota):
     at_quota(scenario)
 
 
+@pytest.mark.longer
 def test_a_blocked_namespace_does_not_keep_the_memory_of_others(at_quota):
     async def scenario(cluster, _lift):
         blocked = await cluster.connect(vhost="shop")

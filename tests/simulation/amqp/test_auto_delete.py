@@ -30,6 +30,7 @@ async def subscribe(channel, **flags):
     return tag
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("exclusive", tiered([False, True], longer=1))
 def test_the_queue_and_its_exchanges_are_gone_when_the_departure_is_confirmed(exclusive):
     async def scenario(cluster):
@@ -58,6 +59,7 @@ def test_a_client_starts_again_on_any_node_after_its_socket_broke(exclusive):
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("exclusive", [False, True])
 def test_a_client_starts_again_after_its_node_was_killed(exclusive):
     async def scenario(cluster):

@@ -86,6 +86,7 @@ async def check_transaction(channel, queue):
     channel.ack(2)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("exclusive", [False, True])
 def test_consuming_settling_and_closing(exclusive):
     async def scenario(cluster):

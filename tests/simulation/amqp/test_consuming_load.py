@@ -67,6 +67,7 @@ def test_records_leased_ahead_are_never_hidden_counted_or_reordered():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_nothing_is_leased_ahead_where_a_setting_would_notice():
     async def scenario(cluster):
         values = {"x-max-priority": 100, "x-max-length": 100, "x-delivery-limit": 0}
@@ -160,6 +161,7 @@ def test_a_consumer_outlives_its_session_and_leaves_none_behind():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_consumers_of_several_partitions_survive_the_loss_of_leaders(seed):
     total = 300

@@ -23,6 +23,7 @@ async def set_full(cluster, is_full):
     await cluster.until(lambda: peers.need_full_disk(voters) == is_full, "the state of the disks")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("has_confirms", [True, False])
 def test_a_publisher_is_blocked_until_there_is_space_and_loses_nothing(has_confirms):
     async def scenario(cluster):

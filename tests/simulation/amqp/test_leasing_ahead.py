@@ -17,6 +17,7 @@ def queue_of(cluster):
     return queue
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("no_ack", [False, pytest.param(True, marks=pytest.mark.longer)])
 def test_gets_share_entries_and_end_exactly(no_ack):
     async def poll(channel, count):

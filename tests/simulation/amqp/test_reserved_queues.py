@@ -55,6 +55,7 @@ def test_no_other_way_of_consuming_gets_a_message_until_the_consumer_leaves(is_e
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_exclusive_use_covers_a_partition_that_the_consumer_has_not_reached():
     async def scenario(cluster):
         queue = await declared(cluster)

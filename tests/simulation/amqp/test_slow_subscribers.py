@@ -29,6 +29,7 @@ def publish(channel, values, size):
         channel.publish("", (b"%d" % value).ljust(size), exchange="amq.fanout")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_many_publishers_wait_for_a_slow_disk_and_lose_nothing(node_id, monkeypatch):
     monkeypatch.setattr(spill, "UNWRITTEN_BYTES_HIGH", 512 << 10)

@@ -155,6 +155,7 @@ async def test_a_duplicate_gets_the_original_offset_and_a_full_window_spoils_not
     assert await values(api) == [b"a", b"", b"b", b""]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_failovers_lose_double_and_reorder_nothing(seed):
     async def scenario(cluster):

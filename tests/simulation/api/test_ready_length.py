@@ -55,6 +55,7 @@ def test_messages_that_are_not_ready_take_no_room(overflow):
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("overflow", [{}, REJECT], ids=["drop", "reject"])
 def test_messages_count_from_when_they_are_due_also_under_a_new_leader(overflow):
     async def scenario(cluster):

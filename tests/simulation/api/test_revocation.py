@@ -227,6 +227,7 @@ def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monk
     scenario()
 
 
+@pytest.mark.longer
 @secured
 async def test_users_rights_and_quotas_survive_checkpoints_and_a_lost_disk(s):
     users = [await s.user(f"user{n:02}", f"produce shop/t{n}") for n in range(40)]

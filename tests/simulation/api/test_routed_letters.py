@@ -103,6 +103,7 @@ async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(clus
     assert {partition for partition, _ in records} == {0, 1, 2, 3}
 
 
+@pytest.mark.longer
 def test_letters_in_transit_during_an_upgrade_arrive_once():
     def prepare(cluster):
         cluster.nodes[3].machine_version_max = features.ROUTED_LETTERS - 1

@@ -56,6 +56,7 @@ async def assert_all_jobs_are_restored(scene):
         assert set(await drain(client, "work")) == set(JOBS)
 
 
+@pytest.mark.longer
 def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy():
     async def scenario(scene):
         client, loop = scene.client, asyncio.get_running_loop()
@@ -83,6 +84,7 @@ def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy():
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_cycle_that_older_nodes_cannot_pause_fails_the_backup(monkeypatch):
     async def scenario(scene):
         async with retry_cycle(scene.client):
@@ -129,6 +131,7 @@ def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(step)
     play(scenario, nodes=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("open_max", tiered([cut.OPEN_CAPTURES_MAX, 3], longer=1))
 def test_every_queue_of_a_busy_fan_out_gets_every_message(monkeypatch, open_max):
     monkeypatch.setattr(cut, "OPEN_CAPTURES_MAX", open_max)

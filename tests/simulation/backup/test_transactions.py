@@ -76,6 +76,7 @@ def test_a_commit_between_two_captures_is_restored_with_its_inputs(order):
     play(scenario)
 
 
+@pytest.mark.longer
 def test_an_open_transaction_is_absent_until_a_backup_after_its_commit():
     async def scenario(scene):
         client = scene.client

@@ -59,6 +59,7 @@ def lose_rows(node, random, count, groups=(2, 4)):
     node.engine.write(batch)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", tiered(range(1, 31), quick=1, longer=3))
 def test_each_group_keeps_its_best_copy_and_all_replicas_agree(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -108,6 +109,7 @@ def test_each_group_keeps_its_best_copy_and_all_replicas_agree(seed: int) -> Non
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_a_salvaged_replica_stays_out_after_a_restart() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await cluster.create_topic("default/t", partitions=1)

@@ -21,6 +21,7 @@ def rows(records) -> list:
     return [(record.offset, record.key, record.value) for record in records]
 
 
+@pytest.mark.longer
 def test_readers_and_consumers_get_exactly_the_remaining_records() -> None:
     async def scenario(client, admin, _backend, _random) -> None:
         await admin.create_topic("c", compaction=True, tombstone_retention_ms=timedelta(days=2))

@@ -75,6 +75,7 @@ async def work(client: quorumq.Client, name: str, ledger: Ledger, random: Random
             await running
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(2))
 def test_every_record_is_done_once_through_all_of_it(seed: int) -> None:
     async def main(random: Random) -> None:

@@ -31,6 +31,7 @@ async def consume(client: quorumq.Client, kind: str, seen: list[bytes]) -> None:
             record.ack()
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["reader", "queue", "stream"])
 def test_who_is_served_by_a_node_without_peers_goes_on_through_another_one(kind: str) -> None:
     async def main(random: Random) -> None:

@@ -79,6 +79,7 @@ async def grow(admin, partitions: int) -> None:
     pytest.fail(f"the topic did not grow to {partitions} partitions")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_producers_and_readers_follow_while_nodes_fail(seed: int) -> None:
     async def scenario(client, admin, backend, random) -> None:

@@ -42,6 +42,7 @@ async def _read(client: quorumq.Client, **options: object) -> list[quorumq.Recor
         return [record async for record in reader]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("compression", [None, "zstd"])
 def test_all_that_is_there_each_once_in_order(compression: str | None) -> None:
     async def scenario(client: quorumq.Client) -> None:

@@ -90,6 +90,7 @@ def test_a_jump_that_is_corrected_within_the_grace_period_deletes_nothing(nodes,
     simulate(scenario, nodes=nodes)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("is_downtime", [False, True])
 def test_a_jump_that_lasts_takes_effect_after_the_grace_period_despite_restarts(is_downtime):
     async def scenario(cluster):

@@ -31,6 +31,7 @@ def compaction_state(local) -> tuple:
     return machine.compacted.bits(0, machine.next_offset), machine.compacted.above(0)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(8))
 def test_replicas_agree_after_crashes_and_catch_ups(
     seed: int, monkeypatch: pytest.MonkeyPatch

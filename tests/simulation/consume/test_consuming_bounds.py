@@ -92,6 +92,7 @@ def test_a_record_too_large_for_whoever_pulls_is_remembered_once() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_small_batches_share_a_row_and_a_record_too_large_holds_up_no_other() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, tenant_header="tenant")

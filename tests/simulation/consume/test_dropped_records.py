@@ -19,6 +19,7 @@ async def progress(work: Work) -> admin_pb2.SubscriptionPartition:
     return (await work.client.admin.describe_subscription(TOPIC, QUEUE)).partitions[0]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ordered_by_key", [False, True])
 def test_a_delayed_record_outlives_retention_and_restarts(ordered_by_key: bool) -> None:
     async def scenario(work: Work) -> None:

@@ -32,6 +32,7 @@ async def gone_after_s(cluster: SimCluster, name: str) -> float:
     return loop.time() - begun_at
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 def test_a_subscription_goes_when_its_last_consumer_is_gone_for_long(kind: str) -> None:
     """Though that consumed another partition than the one whose leader decides."""

@@ -234,6 +234,7 @@ def test_a_pull_without_a_wait_returns_at_once_from_a_blocked_queue(config: dict
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("option", ["session_timeout_ms", "lease_ms"])
 def test_a_consumer_keeps_its_records_when_its_node_reaches_only_some_leaders(option: str) -> None:
     async def scenario(cluster: SimCluster) -> None:

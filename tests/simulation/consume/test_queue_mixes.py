@@ -23,6 +23,7 @@ def test_a_random_mix_is_safe_and_live(number: int) -> None:
     run_mix(draw_mix(number), number)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("owner", "name", "defect", "mix"),
     [

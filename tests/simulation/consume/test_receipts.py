@@ -64,6 +64,7 @@ def test_each_record_has_its_own_deadline_which_may_be_now() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_a_late_ack_settles_only_records_that_were_delivered() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "jobs", replication_factor=3)

@@ -232,6 +232,7 @@ def test_fast_workers_do_each_job_once_while_connections_and_nodes_fail(seed: in
     play(scenario, seed=seed, partitions=partitions)
 
 
+@pytest.mark.longer
 def test_workers_at_a_moderate_rate_share_entries_and_need_one_message_per_job(monkeypatch) -> None:
     counts: Counter[str] = Counter()
     receive = Responses.next

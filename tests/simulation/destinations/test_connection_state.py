@@ -74,6 +74,7 @@ async def test_a_temporary_topic_copies_to_each_subscriber(cluster):
     )
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_transaction_sends_and_acknowledges_together(cluster):
     jms = cluster.jms(1)

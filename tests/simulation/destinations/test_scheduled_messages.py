@@ -66,6 +66,7 @@ async def test_only_a_cron_expression_with_both_day_fields_is_marked_as_activemq
     ]
 
 
+@pytest.mark.longer
 @simulated()
 async def test_jobs_are_browsed_and_removed(cluster):
     jms = cluster.jms()

@@ -127,6 +127,7 @@ async def test_advisory_destinations_create_nothing(cluster):
     assert await consumer.bodies(0) == cluster.topic_names() == []
 
 
+@pytest.mark.longer
 @simulated()
 async def test_the_time_limit_of_a_topic_spares_backlogs(cluster):
     jms = await cluster.named("app")

@@ -21,6 +21,7 @@ async def contents(redis, key="s"):
     return await redis(f"XRANGE {key} - +"), info
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.longer) for n in (2, 3))])
 def test_failovers_lose_and_repeat_nothing(seed):
     async def scenario(random):

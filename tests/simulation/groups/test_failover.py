@@ -23,6 +23,7 @@ async def replaced(cluster, old):
     await cluster.until(lambda: coordinator_of(cluster) not in (0, old), "a new coordinator")
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_failover_keeps_members_generation_and_offsets(cluster):
     await filled_topic(cluster)

@@ -79,6 +79,7 @@ async def test_a_stale_batch_is_refused_but_a_repeat_is_answered(cluster):
     assert (await send(2, 0)).base_offset == 3
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_pipelined_stream_without_partitions_keeps_the_order_of_keys(cluster):
     await create(cluster)

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from kafka.protocol.admin import DeleteRecordsRequest
 from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest
 from kafka.record.memory_records import MemoryRecords
@@ -42,6 +43,7 @@ async def delete_before(client, offset):
     return KafkaCode(one.error_code).name if one.error_code else one.low_watermark
 
 
+@pytest.mark.longer
 def test_every_node_serves_and_wakes_a_waiting_fetch():
     async def scenario(cluster):
         writer = cluster.connect()
@@ -83,6 +85,7 @@ def test_only_clients_that_know_zstd_receive_it():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_replica_that_is_cut_off_reports_neither_a_false_range_nor_a_false_end():
     async def scenario(cluster):
         await cluster.connect().create_topic(TOPIC)

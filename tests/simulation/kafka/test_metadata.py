@@ -111,6 +111,7 @@ def test_topics_are_created_if_both_sides_allow_it():
     assert simulate(scenario, nodes=1, settings={"kafka_auto_create_topics": False}) == [0]
 
 
+@pytest.mark.longer
 def test_a_moving_replica_is_listed_as_a_reassignment():
     async def scenario(cluster):
         client = cluster.connect()

@@ -83,6 +83,7 @@ def test_partitions_with_two_requested_replicas_survive_a_failure():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_replicas_move_with_their_records():
     async def scenario(cluster):
         client = cluster.connect()

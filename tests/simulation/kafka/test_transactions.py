@@ -138,6 +138,7 @@ def test_late_requests_of_an_old_client_leave_no_hanging_transaction():
     run(scenario)
 
 
+@pytest.mark.longer
 @both_protocols
 def test_a_successor_and_a_timeout_abort_and_fence(is_old):
     async def scenario(cluster, client):

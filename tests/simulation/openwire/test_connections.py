@@ -215,6 +215,7 @@ def test_an_unknown_reply_address_is_announced_before_its_request_and_forgotten_
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ending", ["crash", "stop"])
 def test_a_client_that_fails_over_keeps_its_id_and_stores_repeated_sends_once(ending):
     async def scenario(cluster):

@@ -112,6 +112,7 @@ def test_a_replica_that_moves_away_takes_no_reader_with_it() -> None:
     play(scenario, nodes=4)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("again", [False, True])
 def test_a_topic_that_is_deleted_ends_its_readers(again: bool) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -34,6 +34,7 @@ async def described(cluster: SimCluster, via: int) -> list[pb.PartitionDescripti
     return list((await ask(cluster, via, methods.DESCRIBE_TOPIC, request)).partitions)
 
 
+@pytest.mark.longer
 def test_two_of_five_nodes_are_lost_and_with_them_the_majority_of_a_partition() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "t", partitions=5)

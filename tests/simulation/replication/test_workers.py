@@ -81,6 +81,7 @@ async def remove(cluster: SimCluster, node_id: int, *, force: bool = False) -> N
     await ask(cluster, 1, methods.REMOVE_NODE, pb.RemoveNodeRequest(node_id=node_id, force=force))
 
 
+@pytest.mark.longer
 def test_a_single_node_keeps_its_records_while_the_number_of_workers_changes() -> None:
     async def scenario(cluster: SimCluster) -> None:
         for count in (3, 1, 2):

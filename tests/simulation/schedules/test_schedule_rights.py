@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import schedules_pb2 as pb
 from quorumq.v1 import security_pb2 as security
@@ -58,6 +60,7 @@ async def test_who_may_create_see_read_and_cancel(s):
     assert "secret" not in audit
 
 
+@pytest.mark.longer
 @secured
 async def test_occurrences_need_the_rights_and_quota_of_the_creator(s):
     owner = await s.user("owner", "produce shop/jobs")

@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from tests.simulation.sqs.harness import FIFO, arn, bodies, fails, redrive, simulated
 
 
@@ -80,6 +82,7 @@ async def test_redrive_policies_are_checked_against_their_target(sqs):
     assert page == {"queueUrls": [sqs.url("b")]}
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_task_returns_undeleted_dead_letters_to_their_sources(sqs):
     await sqs.create("dead")

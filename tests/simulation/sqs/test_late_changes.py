@@ -8,6 +8,7 @@ from tests.simulation.sqs.harness import FIFO, bodies, fails, redrive, simulated
 from tests.simulation.sqs.test_fifo import QUEUE, send_all
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_a_late_change_hides_the_message_again_and_its_handle_stays_valid(sqs):
     await sqs.create("jobs", VisibilityTimeout=1)

@@ -116,6 +116,7 @@ def test_deliveries_wait_for_a_client_that_does_not_read(destination):
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_frames_wait_for_a_client_that_does_not_read_its_answers():
     async def scenario(cluster):
         client = await cluster.connect()

@@ -118,6 +118,7 @@ def test_no_receipt_follows_a_frame_that_is_not_durable(command):
     simulate(scenario, nodes=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("last", tiered(["ACK", "DISCONNECT", "COMMIT"], longer=2))
 def test_an_acknowledgement_whose_lease_was_lost_gets_no_receipt(last):
     async def scenario(cluster):
@@ -232,6 +233,7 @@ def test_a_temporary_destination_has_another_name_on_other_connections(kind):
     simulate(scenario, nodes=3)
 
 
+@pytest.mark.longer
 def test_headers_delay_repeat_and_expire_messages():
     async def scenario(cluster):
         client, now_ms = await cluster.connect(), cluster.nodes[1].clock.wall_ms()
@@ -293,6 +295,7 @@ def test_a_subscription_without_a_client_id_is_not_durable(version):
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_cron_schedule_fires_every_minute():
     async def scenario(cluster):
         client, clock = await cluster.connect(), cluster.nodes[1].clock
