@@ -280,7 +280,9 @@ class StreamEntriesApi:
         with AS_REFUSALS, await self._admission.admit("ListOffsets", context) as ticket:
             rule = READ_TOPIC if entries_max else _DESCRIBE
             _, group_id = await self._find(ticket, topic, partition, (rule,))
-            request = pb.DescribeEntriesRequest(count_max=entries_max)
+            request = pb.DescribeEntriesRequest(
+                count_max=entries_max, page_bytes_max=UNRESERVED_PAGE_BYTES_MAX
+            )
             described = await self._service.describe(group_id, request, Deadline.of(context))
             if entries_max and context.authorizer is not None:
                 size = described.ByteSize()

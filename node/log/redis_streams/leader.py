@@ -130,8 +130,13 @@ class RedisStreamLeader:
         description.tracked_producers, description.tracked_messages = tracked
         description.added_messages, description.repeated_messages = window.added, window.repeated
         description.groups = len(machine.queues)
-        await fill_between(description.last_entry, store, 0, ID_MAX, 1, is_reverse=True)
-        await fill_between(description.first_entries, store, 0, ID_MAX, request.count_max)
+        for page, count, is_reverse in (
+            (description.last_entry, 1, True),
+            (description.first_entries, request.count_max, False),
+        ):
+            size = await fill_between(page, store, 0, ID_MAX, count, is_reverse=is_reverse)
+            if 0 < request.page_bytes_max < size:
+                page.CopyFrom(pb.EntryPage(is_full=True))
         return description
 
     async def _begin_read(self, local: LocalReplica) -> None:

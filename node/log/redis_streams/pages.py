@@ -91,15 +91,16 @@ async def fill_between(
     count_max: int,
     *,
     is_reverse: bool = False,
-) -> None:
-    """Adds the first or the last of the visible entries with first_id <= id <= last_id."""
+) -> int:
+    """Adds the first or the last of the visible entries with first_id <= id <= last_id.
+    Returns the bytes that it has examined."""
     machine = store.machine
     first = offset_after(store, first_id - 1) if first_id else machine.live_offset(0)
     end = machine.stable_offset
     if first < end and last_id < ID_MAX:
         end = min(end, offset_after(store, last_id))
     if first >= end:
-        return
+        return 0
     rows = _rows_backwards(store, first, end) if is_reverse else store.live_rows(first)
     wanted, room, opened_bytes = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES), _PAGE_BYTES, 0
     id_runs = []
@@ -124,6 +125,7 @@ async def fill_between(
             break
     page.id_runs = b"".join(id_runs)
     await pause_if_large(_PAGE_BYTES - room)
+    return _PAGE_BYTES - room
 
 
 def _shared_offsets(

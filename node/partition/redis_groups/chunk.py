@@ -62,14 +62,14 @@ class Chunk:
 
     __slots__ = (
         *("base", "bits", "held", "last_id", "offsets", "ms", "seq", "consumers", "stamps"),
-        *("_columns", "_is_frozen", "_oldest", "_planes", "_rows"),
+        *("stamp_floor", "_columns", "_is_frozen", "_planes", "_rows"),
     )
 
     def __init__(self, base: int) -> None:
         self.base = base
         self.bits = self.held = self.last_id = 0
         self._planes: list[int] = []  # Bitmap n has the rows whose consumer's number has bit n.
-        self._oldest: tuple[int, int] | None = None  # the lowest stamp, and entries that have it
+        self.stamp_floor = 1 << 63  # No entry has a lower stamp, so searches can skip the chunk.
         self._set_columns([array(code) for code in _TYPES[:-1]], 0)
 
     def _set_columns(self, columns: list[array[int]], rows: int) -> None:
@@ -123,14 +123,10 @@ class Chunk:
     def values(self, column: array[int], bits: int) -> Iterable[int]:
         return column if bits == self._rows else compress(column, _marks(self._rows, bits))
 
-    @property
-    def oldest(self) -> int:
-        """The lowest stamp, by which searches for idle entries skip the chunk."""
-        if self._oldest is None:
-            stamps = list(self.values(self.stamps, self.bits))
-            offset = offsets_of(0, self.bits)[stamps.index(stamp := min(stamps))]
-            self._oldest = stamp, 1 << offset
-        return self._oldest[0]
+    def lowest_stamp(self) -> int:
+        """Visits all entries, and raises `stamp_floor` to the result."""
+        self.stamp_floor = min(self.values(self.stamps, self.bits))
+        return self.stamp_floor
 
     @property
     def has_rising_ids(self) -> bool:
@@ -153,26 +149,36 @@ class Chunk:
             plane | bits if consumers[0] >> n & 1 else plane & others
             for n, plane in enumerate(planes)
         ]
-        if not self.bits or (self._oldest is not None and stamps[0] < self._oldest[0]):
-            self._oldest = stamps[0], bits
+        self.stamp_floor = min(self.stamp_floor, stamps[0])
         if bits > self.bits:
             self.last_id = self.id_at(first + len(offsets) - 1)
         self._rows = self._rows & others | bits
         self.bits |= bits
 
+    def update(self, entry: Pending) -> int:
+        """Changes the delivery of a pending entry. Returns its former consumer."""
+        self._thaw()
+        at, bit = bisect_left(self.offsets, entry.offset), 1 << entry.offset - self.base
+        former, planes = self.consumers[at], self._planes
+        self.consumers[at], self.stamps[at], self._columns[-1][at] = entry[3:6]
+        planes += [0] * (entry.consumer.bit_length() - len(planes))
+        for n in range((flipped := former ^ entry.consumer).bit_length()):
+            if flipped >> n & 1:
+                planes[n] ^= bit
+        self.stamp_floor = min(self.stamp_floor, entry.stamp)
+        return former
+
     def remove(self, bits: int) -> None:
         self.bits ^= bits
         self.held &= self.bits
-        if self._oldest is not None:
-            left = self._oldest[1] & self.bits
-            self._oldest = (self._oldest[0], left) if left else None
         if bits > self.bits > 0:
             last = self.base + self.bits.bit_length() - 1
             self.last_id = self.id_at(bisect_left(self.offsets, last))
 
     def limit_stamps(self, stamp_max: int) -> None:
         self._thaw()
-        self.stamps[:], self._oldest = array("q", [min(n, stamp_max) for n in self.stamps]), None
+        self.stamps[:] = array("q", [min(n, stamp_max) for n in self.stamps])
+        self.stamp_floor = min(self.stamp_floor, stamp_max)
 
     def drop_removed_rows(self) -> None:
         if self._rows != self.bits:
@@ -212,7 +218,7 @@ class Chunk:
                 column.frombytes(reader.take(column.itemsize * count))
         self.bits = self._rows = bitmap(self.base, self.offsets)
         self.held, self.last_id = sum(self._planes_of(holds)), self.id_at(-1)
-        self._planes = self._planes_of(self.consumers)
+        self._planes, self.stamp_floor = self._planes_of(self.consumers), min(self.stamps)
 
     def _planes_of(self, column: array[int]) -> list[int]:
         if column == column[:1] * len(column):

@@ -148,18 +148,19 @@ def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pendi
     """Returns up to `count` claimable entries with the lowest stamps, and changes nothing."""
     group, machine = context.group, context.machine
 
-    def claimable(chunk: Chunk) -> Iterator[tuple[int, int]]:
+    def claimable(chunk: Chunk) -> Iterator[tuple[int, int, bool]]:
         stored = machine.stored_bits(chunk.base, CHUNK_OFFSETS)
         if bits := stored & group.pending.unstaged(chunk.base // CHUNK_OFFSETS):
+            yield chunk.lowest_stamp(), chunk.base, False  # This may save the sorting.
             stamps, offsets = list(chunk.values(chunk.stamps, bits)), offsets_of(chunk.base, bits)
             for at in sorted(range(len(stamps)), key=stamps.__getitem__):
-                yield stamps[at], offsets[at]
+                yield stamps[at], offsets[at], True
 
     # An item stands for a chunk until it is opened, and then for the chunk's oldest entry left.
     heap = [
-        (chunk.oldest, chunk.base, False, chunk, claimable(chunk))
+        (chunk.stamp_floor, chunk.base, False, chunk, claimable(chunk))
         for chunk in group.pending.chunks(machine.first_offset)
-        if chunk.oldest <= stamp_max
+        if chunk.stamp_floor <= stamp_max
     ]
     heapify(heap)
     found: list[Pending] = []
@@ -168,5 +169,5 @@ def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pendi
         if is_open:
             found.append(chunk.entry(offset))
         if (following := next(rest, None)) is not None and following[0] <= stamp_max:
-            heappush(heap, (*following, True, chunk, rest))
+            heappush(heap, (*following, chunk, rest))
     return found

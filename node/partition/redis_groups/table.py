@@ -83,7 +83,8 @@ class PendingTable:
             chunk = self._searchable(place)
             end = len(chunk.offsets) if chunk.last_id <= last_id else chunk.row_of(last_id + 1)
             bits = chunk.bits if consumer is None else chunk.owned_by(consumer)
-            if bits and (stamp_max == ANY_STAMP or chunk.oldest <= stamp_max):
+            may_match = bits and chunk.stamp_floor <= stamp_max
+            if may_match and (stamp_max == ANY_STAMP or chunk.lowest_stamp() <= stamp_max):
                 bits &= chunk.in_rows(chunk.row_of(first_id), end)
                 offsets: Iterable[int] = offsets_of(chunk.base, bits)
                 if stamp_max != ANY_STAMP:
@@ -147,8 +148,14 @@ class PendingTable:
 
     def put(self, entry: Pending) -> None:
         """Adds an entry, or replaces the one with its offset."""
-        chunk = self._chunk_for(entry.offset, entry.id)
-        self._write(chunk, 1 << entry.offset - chunk.base, list(zip(entry[:-1])), entry.holds)
+        key, place = divmod(entry.offset, CHUNK_OFFSETS)
+        chunk, bit = self._chunks.get(key), 1 << place
+        if chunk and chunk.bits & bit and key not in self._staged_bits:
+            _add(self.by_consumer, ((chunk.update(entry), -1), (entry.consumer, 1)), 1)
+            self.set_held(chunk, chunk.held | bit if entry.holds else chunk.held & ~bit)
+        else:
+            chunk = self._chunk_for(entry.offset, entry.id)
+            self._write(chunk, bit, list(zip(entry[:-1])), entry.holds)
 
     def add_delivered(
         self, offsets: list[int], ms: list[int], seq: list[int], consumer: int, stamp: int

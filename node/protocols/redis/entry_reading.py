@@ -153,19 +153,15 @@ async def xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
     key = args[1]
     async with key_checked_first(session, key):
         count = _full_count(args)
-    entries_max = 1 if count is None else count or 1 << 63
-    described = await describe(session, key, entries_max)
-    if described is not None and described.ByteSize() > UNRESERVED_BYTES_MAX:
-        del described  # Any number of commands may be waiting.
-        await session.await_room()
-        described = await describe(session, key, entries_max)
+    described = await describe(session, key, 1 if count is None else count or 1 << 63)
     if described is None:
         raise CommandError(NO_SUCH_KEY)
     reply = _summary(described)
     if count is None:
         reply[b"groups"] = described.groups
         for name, page in (b"first", described.first_entries), (b"last", described.last_entry):
-            entry = await session.api.work.run(entry_replies(page))
+            request = between(0, unpack_id(described.last_id), 1, is_reverse=name == b"last")
+            _, *entry = (await EntryList().read(session, key, request, page)).reply()
             reply[name + b"-entry"] = EncodedParts(entry) if entry else None
     else:
         request = between(0, unpack_id(described.last_id), count)

@@ -133,6 +133,8 @@ def test_large_entries_and_replies_wait_for_a_reservation():
             "XREADGROUP GROUP g a COUNT 2 STREAMS s >": [[b"s", [large, medium]]],
             "XCLAIM s h a 0 2 FORCE": [medium],
         }
+        info = await client.call("XINFO", "STREAM", "s")
+        assert info[-4:] == [b"first-entry", large, b"last-entry", medium]
         reserved, user = server.budget.inflations.reserved, next(iter(server.connections)).account
         async with reserved(user), reserved(user):
             replies = [cluster.connect().send(*line.split()) for line in expected]
