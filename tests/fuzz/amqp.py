@@ -146,7 +146,7 @@ async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
         random_bytes=bytes,
         on_failure=lambda _, error: failures.append(error),
     )
-    budget = MemoryBudget(receiving_bytes_max=128 << 20)
+    budget = MemoryBudget(receiving_bytes_max=128 << 20, large_output_bytes=0)
     server = ProtocolServer("amqp", node, Port(connections_max=0), idle_s=0, budget=budget)
     parts = AmqpParts(api=node.api, node=node, counted=server.counted, tasks=server.tasks)
     handler: Any = log

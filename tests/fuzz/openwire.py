@@ -22,6 +22,7 @@ from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
+from node.base.work.steps import completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.message import Message, Nested
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
@@ -79,7 +80,7 @@ def _check_message(data: bytes, general: c.Structure | None) -> None:
     if content is not None:
         set_body(message, content, is_compressed)
     identity = fast.wire_identity(message.message_id, 7)
-    dispatch = decode_frame(fast.dispatch_frame(b"\0", message, identity, 7, 1)[4:])
+    dispatch = decode_frame(completed(fast.dispatch_steps(b"\0", message, identity, 7, 1))[4:])
     assert isinstance(dispatch, c.MessageDispatch)
     assert type(got := dispatch.message) is type(general)
     kept = ("group_id", "group_sequence", "correlation_id", "is_persistent", "expiration_ms")
@@ -171,7 +172,7 @@ def check_connection(data: bytes) -> bool:
             random_bytes=bytes,
             on_failure=lambda _, error: failures.append(error),
         )
-        budget = MemoryBudget(receiving_bytes_max=1 << 30)
+        budget = MemoryBudget(receiving_bytes_max=1 << 30, large_output_bytes=0)
         server = _LoopbackServer("openwire", node, Port(connections_max=0), idle_s=1, budget=budget)
         client = _CLIENT.JmsClient("c")
         client.attach(server, ("10.0.0.1", 1))

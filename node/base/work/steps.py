@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TypeVar, cast
@@ -93,3 +94,16 @@ def append_parts(body: bytearray, parts: Iterable[bytes]) -> Steps[None]:
         if len(body) - paused_at >= STEP_BYTES:
             paused_at = len(body)
             yield from pass_over(STEP_BYTES)
+
+
+def is_utf8(data: bytes | bytearray, step_bytes: int = 256 << 10) -> Steps[bool]:
+    """Decodes in pieces, because one wide character makes a decoded text four times as large."""
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    try:
+        for at in range(0, len(data), step_bytes):
+            if at:
+                yield STEP_US
+            decoder.decode(data[at : at + step_bytes], final=at + step_bytes >= len(data))
+    except UnicodeDecodeError:
+        return False
+    return True

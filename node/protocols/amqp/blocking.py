@@ -10,8 +10,6 @@ from node.protocols.amqp.parts import ConnectionLink
 
 # Shorter waits are ordinary flow control, about which clients need not hear.
 BLOCKED_AFTER_S = 1.0
-_REASON = "waiting for a leader, disk space or a quota"
-_BLOCKED_CHANNELS = object()
 
 T = TypeVar("T")
 
@@ -22,7 +20,7 @@ async def wait_as_blocked(connection: ConnectionLink, step: Awaitable[T]) -> T:
     def block() -> None:
         nonlocal is_blocked
         is_blocked = True
-        _count(connection, 1)
+        connection.count_blocked(1)
 
     timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, block)
     try:
@@ -30,10 +28,4 @@ async def wait_as_blocked(connection: ConnectionLink, step: Awaitable[T]) -> T:
     finally:
         timer.cancel()
         if is_blocked:
-            _count(connection, -1)
-
-
-def _count(connection: ConnectionLink, change: int) -> None:
-    channels = connection.state.get(_BLOCKED_CHANNELS, 0) + change
-    connection.state[_BLOCKED_CHANNELS] = channels
-    connection.notify_blocked(_REASON if channels else None)
+            connection.count_blocked(-1)

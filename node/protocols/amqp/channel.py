@@ -110,7 +110,7 @@ class AmqpChannel:
         self.last_queue = ""
         self.task: asyncio.Task[None] | None = None
         self._publishing: ChannelPublishing | None = None
-        self._consuming: ChannelConsuming | None = None
+        self.used_consuming: ChannelConsuming | None = None  # `consuming` creates it.
         self._partial: PartialMessage | None = None
         self._backlog: deque[_Command] | None = None
         self._current = b""  # This is the method for which the task waits.
@@ -130,18 +130,13 @@ class AmqpChannel:
 
     @property
     def consuming(self) -> ChannelConsuming:
-        if self._consuming is None:
-            self._consuming = self.connection.modules.consuming(self)
-        return self._consuming
-
-    @property
-    def used_consuming(self) -> ChannelConsuming | None:
-        """Returns the consuming side without creating it."""
-        return self._consuming
+        if self.used_consuming is None:
+            self.used_consuming = self.connection.modules.consuming(self)
+        return self.used_consuming
 
     def describe(self) -> ChannelInfo:
         info = ChannelInfo(number=self.number)
-        for side in (self._publishing, self._consuming):
+        for side in (self._publishing, self.used_consuming):
             if side is not None:
                 side.describe(info)
         return info
@@ -159,14 +154,17 @@ class AmqpChannel:
         return stripped(given) or given or self.last_queue
 
     def resume_deliveries(self) -> None:
-        if self._consuming is not None and self._phase < _RELEASED:
-            self._consuming.resume()
+        if self.used_consuming is not None and self._phase < _RELEASED:
+            self.used_consuming.resume()
 
     async def catch_up(self) -> None:
         """Waits until the earlier publishes and acknowledgements have taken effect."""
         if self._publishing is not None and (waiting := self._publishing.stored()) is not None:
             await waiting
-        if self._consuming is not None and (waiting := self._consuming.settled()) is not None:
+        if (
+            self.used_consuming is not None
+            and (waiting := self.used_consuming.settled()) is not None
+        ):
             await waiting
 
     # --- input
@@ -367,9 +365,7 @@ class AmqpChannel:
             self.connection.fail(error, ids)
             return
         self.connection.report(error, f"channel {self.number}")
-        self._failure = m.ChannelClose(
-            reply_code=error.code, reply_text=error.reply_text, class_id=ids[0], method_id=ids[1]
-        )
+        self._failure = m.ChannelClose(**error.close_fields(ids))
 
     def _send_failure(self, close: m.ChannelClose, backlog: deque[_Command]) -> None:
         self._phase = _CLOSE_SENT
@@ -393,7 +389,7 @@ class AmqpChannel:
         """Executes the backlog and releases the channel, because its connection is closing."""
         self._phase = max(self._phase, _DRAINING)
         self._drop_partial()
-        if self._phase < _RELEASED and (self._publishing or self._consuming or self.task):
+        if self._phase < _RELEASED and (self._publishing or self.used_consuming or self.task):
             self._wait(self._waiting, self._current)
 
     def abandon(self) -> None:
@@ -404,7 +400,7 @@ class AmqpChannel:
             self.task.cancel()
         if asyncio.iscoroutine(self._waiting):
             self._waiting.close()
-        if self._phase < _RELEASED and (self._publishing or self._consuming):
+        if self._phase < _RELEASED and (self._publishing or self.used_consuming):
             self.connection.parts.tasks.start(self._close_sides(), name="channel end")
         self._phase = max(self._phase, _RELEASED)
 
@@ -417,8 +413,8 @@ class AmqpChannel:
         self._phase, self.is_direct = _RELEASED, False
         if self._publishing is not None:
             await quietly(self._publishing.close)
-        if self._consuming is not None:
-            await quietly(self._consuming.close)
+        if self.used_consuming is not None:
+            await quietly(self.used_consuming.close)
 
     def _send_last(self, method: AmqpMethod) -> None:
         self.connection.output.send(method_frame(self.number, method))

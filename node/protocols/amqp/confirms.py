@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import partial
 from itertools import groupby
 
 from node.protocols.amqp.frames import BASIC_CLASS, FRAME_END, METHOD_FRAME
@@ -19,10 +20,11 @@ class ConfirmSequence:
     `multiple` covers every lower number, so it is used only when none of those is unconfirmed.
     """
 
-    __slots__ = ("_ahead", "_channel", "_confirmed_through", "_numbered")
+    __slots__ = ("_ahead", "_confirmed_through", "_frame", "_numbered")
 
     def __init__(self, channel: int) -> None:
-        self._channel = channel
+        # This takes the method, the number, `multiple` and the frame's end.
+        self._frame = partial(_CONFIRM.pack, METHOD_FRAME, channel, _PAYLOAD_BYTES, BASIC_CLASS)
         self._numbered = 0
         self._confirmed_through = 0
         # This maps the number before each run that was confirmed early to the run's last number.
@@ -42,24 +44,12 @@ class ConfirmSequence:
             if is_ack is None:
                 pass  # The gap keeps a later `multiple` from covering these.
             elif first == self._confirmed_through + 1:
-                parts.append(self._frame(method, last, multiple=last > first))
+                parts.append(self._frame(method, last, last > first, FRAME_END))
                 self._confirmed_through = last
                 while self._confirmed_through in self._ahead:
                     self._confirmed_through = self._ahead.pop(self._confirmed_through)
             else:
-                parts += (self._frame(method, n, multiple=False) for n in range(first, last + 1))
+                parts += (self._frame(method, n, False, FRAME_END) for n in range(first, last + 1))
                 self._ahead[first - 1] = last
             first = last + 1
         return b"".join(parts)
-
-    def _frame(self, method: int, number: int, *, multiple: bool) -> bytes:
-        return _CONFIRM.pack(
-            METHOD_FRAME,
-            self._channel,
-            _PAYLOAD_BYTES,
-            BASIC_CLASS,
-            method,
-            number,
-            multiple,
-            FRAME_END,
-        )

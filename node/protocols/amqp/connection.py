@@ -44,6 +44,7 @@ HANDSHAKE_S_MAX = 10.0
 # A connection that an operator closes has this long for each step, such as storing its publishes.
 _EVICTION_STEP_S = 1.0
 _TRANSPORT_BYTES_HIGH = 16 << 10
+_BLOCKED = m.ConnectionBlocked(reason="waiting for a leader, disk space or a quota")
 _CONTROL = "control"
 # The second header is that of AMQP 0-9, which RabbitMQ accepts too.
 _PROTOCOL_HEADERS = (PROTOCOL_HEADER, b"AMQP\x01\x01\x00\x09")
@@ -84,7 +85,7 @@ class AmqpConnection(ClientConnection):
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
         self._heartbeat_s = self._delivered_by_closed = 0
-        self._is_blocked = False
+        self._blocked_channels = 0
         self._finishing: asyncio.Task[None] | None = None
         self._control: asyncio.Task[None] | None = None
         self.set_deadline(HANDSHAKE_S_MAX, partial(self.abort, "its handshake took too long"))
@@ -103,13 +104,12 @@ class AmqpConnection(ClientConnection):
     def new_context(self) -> RequestContext:
         return self.login.new_context()
 
-    def notify_blocked(self, reason: str | None) -> None:
-        is_news = self._is_blocked != (reason is not None)
-        self._is_blocked = reason is not None
+    def count_blocked(self, change: int) -> None:
+        was_blocked = bool(self._blocked_channels)
+        self._blocked_channels += change
+        is_news = was_blocked != bool(self._blocked_channels)
         if is_news and "connection.blocked" in self.capabilities and not self._closing.is_released:
-            self._send(
-                m.ConnectionUnblocked() if reason is None else m.ConnectionBlocked(reason=reason)
-            )
+            self._send(m.ConnectionUnblocked() if was_blocked else _BLOCKED)
 
     def on_close(self, release: Callable[[], Waiting]) -> None:
         self._closing.releases.append(release)
@@ -155,7 +155,7 @@ class AmqpConnection(ClientConnection):
         info.channel_count, info.heartbeat_ms = len(self._channels), 1000 * self._heartbeat_s
         if self._phase is not _ConnectionPhase.RUNNING:
             info.state = "closing" if self._phase is _ConnectionPhase.CLOSING else "starting"
-        elif self._is_blocked:
+        elif self._blocked_channels:
             info.state = "blocked"
 
     def channels(self) -> Iterable[ChannelInfo]:
@@ -313,13 +313,7 @@ class AmqpConnection(ClientConnection):
             or "authentication_failure_close" in self.capabilities
         )
         if is_announced:
-            close = m.ConnectionClose(
-                reply_code=error.code,
-                reply_text=error.reply_text,
-                class_id=ids[0],
-                method_id=ids[1],
-            )
-            self._closing.announce(close)
+            self._closing.announce(m.ConnectionClose(**error.close_fields(ids)))
         self._begin_closing()
 
     def shut_down(self, within_s: float) -> None:

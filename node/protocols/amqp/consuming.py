@@ -131,9 +131,8 @@ class ChannelConsuming:
             yield state
         if self.held_messages > sum(one.unacknowledged for one in running):
             pollers: dict[str, ConsumerState] = {}
-            for holder, count in Counter(
-                one for one, _ in self.ledger.outstanding.values()
-            ).items():
+            held = Counter(one for one, _ in self.ledger.outstanding.values())
+            for holder, count in held.items():
                 if self._consumers.get(holder.tag) is not holder:
                     if (poller := pollers.get(holder.queue.key)) is None:
                         poller = self._state(pb.CONSUMER_KIND_POLL, holder.queue)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Any
 
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.amqp.vhosts import vhost_of
@@ -48,6 +49,11 @@ class AmqpError(Exception):
         if len(data) > _TEXT_BYTES_MAX:
             data = data[: _TEXT_BYTES_MAX - 3] + b"..."
         return data.decode(errors="ignore")
+
+    def close_fields(self, ids: tuple[int, int]) -> dict[str, Any]:
+        """Returns the fields of channel.close or connection.close, given the failed method."""
+        reply = {"reply_code": self.code, "reply_text": self.reply_text}
+        return {**reply, "class_id": ids[0], "method_id": ids[1]}
 
 
 def resource(kind: str, name: str, namespace: str) -> str:
@@ -96,7 +102,7 @@ def error_of(failure: BaseException) -> AmqpError:
 
 
 def _code_of(refused: RequestRefused) -> ReplyCode:
-    reason = refused.reason
+    reason, error = refused.reason, refused.error
     if reason == "PERMISSION_DENIED":
         return ReplyCode.ACCESS_REFUSED
     if reason in ("UNAUTHENTICATED", "NODE_DRAINING"):
@@ -104,8 +110,6 @@ def _code_of(refused: RequestRefused) -> ReplyCode:
     if reason.endswith("_NOT_FOUND"):
         return ReplyCode.NOT_FOUND
     # Clients reconnect after a connection error, but treat a channel error as their own mistake.
-    if reason in ("INTERNAL", "CORRUPT") or refused.error.retriable:
-        return ReplyCode.INTERNAL_ERROR
-    if not refused.error.outcome_known:
+    if reason in ("INTERNAL", "CORRUPT") or error.retriable or not error.outcome_known:
         return ReplyCode.INTERNAL_ERROR
     return ReplyCode.PRECONDITION_FAILED

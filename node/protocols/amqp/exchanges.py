@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 
 from node.api.exchanges.calls import ARGUMENTS_READ_MAX
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config
 from node.protocols.amqp.declarations import (
@@ -124,13 +124,10 @@ class ExchangeMethods:
 
     async def _exists(self, channel: ChannelLink, name: str) -> bool:
         request = pb.GetExchangeRequest(name=name)
-        try:
+        with ignoring("EXCHANGE_NOT_FOUND"):
             await self._api.routing.get_exchange(request, channel.connection.new_context())
-        except RequestRefused as refused:
-            if refused.reason != "EXCHANGE_NOT_FOUND":
-                raise
-            return False
-        return True
+            return True
+        return False
 
 
 def _named_exchange(given: str) -> str:

@@ -73,9 +73,9 @@ class ConnectionLink(Protocol):
     def new_context(self) -> RequestContext:
         """Returns a copy of `context` that the caller may change."""
 
-    def notify_blocked(self, reason: str | None) -> None:
-        """Sends connection.blocked, or for None connection.unblocked, if that is news to a client
-        that has asked for it."""
+    def count_blocked(self, change: int) -> None:
+        """Counts the channels that wait to publish. If the client supports it, the first one
+        causes connection.blocked, and the end of the last one connection.unblocked."""
 
     def on_close(self, release: Callable[[], Waiting]) -> None:
         """Registers a function that is called after the connection's channels have closed."""

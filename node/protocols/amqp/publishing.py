@@ -287,11 +287,8 @@ def _confirmation(refused: RequestRefused | None) -> bool | None:
     the message would report that alone, and not the reason."""
     if refused is None:
         return True
-    return (
-        None
-        if refused.reason in _CLIENT_ERRORS and not isinstance(refused, RefusedByAll)
-        else False
-    )
+    closes_channel = refused.reason in _CLIENT_ERRORS and not isinstance(refused, RefusedByAll)
+    return None if closes_channel else False
 
 
 def _own_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]:

@@ -14,7 +14,6 @@ from node.protocols.amqp.publishing import ChannelPublishing
 from node.protocols.amqp.topology import TopologyMethods
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
-from node.protocols.connection.output import LARGE_OUTPUT_BYTES
 from node.protocols.connection.server import ProtocolServer, ServerParts
 
 RECEIVING_BYTES_MAX = 128 << 20
@@ -25,9 +24,7 @@ class AmqpServer(ProtocolServer):
     """Serves AMQP 0-9-1. To the listener, a connection is idle until it is open."""
 
     def __init__(self, node: ServerParts, port: Port) -> None:
-        budget = MemoryBudget(
-            receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=LARGE_OUTPUT_BYTES
-        )
+        budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("amqp", node, port, idle_s=HANDSHAKE_S_MAX, budget=budget)
         parts = AmqpParts(api=node.api, node=node, counted=self.counted, tasks=self.tasks)
         publishing = partial(ChannelPublishing, parts, budget=TransactionBudget())

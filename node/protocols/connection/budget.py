@@ -16,6 +16,8 @@ from node.protocols.connection.transit_bytes import TransitBytes
 # Above the first bound, a user is congested: its deliveries and fetches wait. Above the second,
 # which is for all users together, a connection is closed.
 SENDING_BYTES_HIGH, SENDING_BYTES_MAX = 48 << 20, 128 << 20
+# From this size on, the output of a turn is counted even before it is written.
+LARGE_OUTPUT_BYTES = 1 << 20
 
 
 class BudgetedConnection(Requester, Protocol):
@@ -32,7 +34,9 @@ class MemoryBudget:
     whole requests to handlers, and `bodies` those that announce a body before they send it.
     """
 
-    def __init__(self, *, receiving_bytes_max: int, large_output_bytes: int = 0) -> None:
+    def __init__(
+        self, *, receiving_bytes_max: int, large_output_bytes: int = LARGE_OUTPUT_BYTES
+    ) -> None:
         """A connection with less output than `large_output_bytes` does not add to congestion."""
         self.receiving = TransitBytes(receiving_bytes_max)
         self.sending = TransitBytes(SENDING_BYTES_MAX)

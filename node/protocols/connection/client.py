@@ -6,6 +6,7 @@ A connection only calls its transport, so it also works under the simulator.
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import cached_property
@@ -21,6 +22,8 @@ from node.protocols.connection.output import Output
 from node.protocols.connection.server import ProtocolServer
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
+logger = logging.getLogger(__name__)
+
 
 class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     """Joins a socket to a login, an intake and an output.
@@ -28,6 +31,8 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     A connection ends in two steps. First its socket closes, which sets `is_lost`. The subclass
     then finishes the work that it has accepted and calls `release`, which completes `closed`.
     """
+
+    closing_log_format: str  # This takes the client's host and the reason.
 
     def __init__(self, server: ProtocolServer, parser: Parser, login_operation: str) -> None:
         self.server, self.budget = server, server.budget
@@ -60,9 +65,7 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         return self.output.has_room and not self.is_congested
 
     def new_login(self) -> Login:
-        callers, slots = self.server.node.api.callers, self.server.slots
-        operation, turns = self._login_operation, self.server.node.turns
-        return Login(callers, operation, lambda: self._origin, self.on_revoked, slots, turns)
+        return Login(self.server, self._login_operation, lambda: self._origin, self.on_revoked)
 
     def traffic(self) -> TrafficCounts:
         done = self.activity
@@ -95,9 +98,8 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     def on_lost(self) -> None:
         """Begins to finish the accepted work, because the socket has closed."""
 
-    @abstractmethod
     def log_closing(self, why: str) -> None:
-        """Logs at the level `server.log_level()` why the node closes the connection."""
+        logger.log(self.server.log_level(), self.closing_log_format, self.peer[0], why)
 
     def close(self, why: str) -> None:
         """Disconnects the client. A protocol that can send it the reason overrides this."""
@@ -144,6 +146,15 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         """Replaces the timer that limits the current phase, such as the login."""
         self.clear_deadline()
         self._deadline = asyncio.get_running_loop().call_later(delay_s, on_expiry)
+
+    def expect_login(self, within_s: float) -> None:
+        """Sets a deadline that affects only a client which has to send credentials."""
+
+        def check() -> None:
+            if not self.login.is_trusted:
+                self.abort(f"it has not authenticated within {within_s:.0f} s")
+
+        self.set_deadline(within_s, check)
 
     def clear_deadline(self) -> None:
         if self._deadline is not None:

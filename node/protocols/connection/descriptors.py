@@ -43,13 +43,7 @@ def listener_connections_max(
     """
     admitted = min(configured, (_client_descriptors(open_files_max) - taken) // 2)
     if admitted < configured:
-        logger.warning(
-            "the limit on open files is %d, and this node accepts at most %d %s connections;"
-            " raise the hard limit (ulimit -Hn, or LimitNOFILE with systemd)",
-            open_files_max,
-            admitted,
-            name,
-        )
+        _warn_of_limit(open_files_max, admitted, name)
     return admitted
 
 
@@ -60,15 +54,18 @@ def client_connections_max(
     available = (_client_descriptors(open_files_max) - taken) // descriptors_each
     admitted = min(configured or available, available)
     if configured > available or open_files_max < _RECOMMENDED_LIMIT_MIN:
-        logger.warning(
-            "the limit on open files is %d, and this node accepts at most %d client connections;"
-            " raise the hard limit (ulimit -Hn, or LimitNOFILE with systemd)",
-            open_files_max,
-            admitted,
-        )
+        _warn_of_limit(open_files_max, admitted, "client")
     return admitted
 
 
 def _client_descriptors(open_files_max: int) -> int:
     eighth = open_files_max // 8
     return max(open_files_max - max(RESERVED_DESCRIPTORS_MIN, eighth), eighth)
+
+
+def _warn_of_limit(open_files_max: int, admitted: int, name: str) -> None:
+    text = (
+        "the limit on open files is %d, and this node accepts at most %d %s connections;"
+        " raise the hard limit (ulimit -Hn, or LimitNOFILE with systemd)"
+    )
+    logger.warning(text, open_files_max, admitted, name)

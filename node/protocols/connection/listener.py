@@ -98,7 +98,7 @@ class Listener:
             self.mark_idle(transport)
 
     def _accept(self) -> asyncio.Protocol:
-        gate = _ConnectionGate(self._admit, self._forget, self._new_protocol)
+        gate = _ConnectionGate(self)
         outer = (
             gate if self._accept_tls is None else self._accept_tls(gate, self._plaintext_refusal)
         )
@@ -132,32 +132,24 @@ class Listener:
 class _ConnectionGate(asyncio.Protocol):
     """Reports a connection's start and end, and passes its events on if it is admitted."""
 
-    def __init__(
-        self,
-        admit: Callable[[asyncio.Transport], bool],
-        forget: Callable[[asyncio.Transport], None],
-        new_protocol: Callable[[], asyncio.Protocol],
-    ) -> None:
-        # If this is set, the owner calls `open` when it knows the client's address.
+    def __init__(self, listener: Listener) -> None:
+        # If this is set, the listener calls `open` when it knows the client's address.
         self.awaits_address = False
-        self._new_protocol = new_protocol
-        self._admit = admit
-        self._forget = forget
+        self._listener = listener
         self._protocol = asyncio.Protocol()
-        self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        if self._admit(self._transport) and not self.awaits_address:
+        if self._listener._admit(self._transport) and not self.awaits_address:
             self.open()
 
     def open(self) -> None:
         if not self._transport.is_closing():
-            self._protocol = self._new_protocol()
+            self._protocol = self._listener._new_protocol()
             self._protocol.connection_made(self._transport)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._forget(self._transport)
+        self._listener._forget(self._transport)
         self._protocol.connection_lost(error)
 
     def data_received(self, data: bytes) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-from node.api.access.callers import CallerApi
 from node.api.auth import scram
 from node.api.auth.credentials import BearerToken, Credentials, Origin, Password
 from node.api.auth.options import AuthMode
@@ -16,8 +15,7 @@ from node.api.auth.scram_exchange import ScramExchange
 from node.api.auth.tokens import token_id_of
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
-from node.base.shares import Slots
-from node.base.work.runners import InputTurns
+from node.protocols.connection.server import ProtocolServer
 
 SASL_MECHANISMS = ("PLAIN", scram.SHA_256, scram.SHA_512, "OAUTHBEARER")
 # With this name, which no user can have, any password is a token. The root token needs it,
@@ -37,22 +35,20 @@ class Login:
 
     def __init__(
         self,
-        callers: CallerApi,
+        server: ProtocolServer,
         operation: str,
         origin: Callable[[], Origin],
         on_revoked: Callable[[str], None],
-        slots: Slots,
-        turns: InputTurns,
     ) -> None:
         self.context = RequestContext(origin=origin)
         self.user = ""
         self.is_complete = False
-        self.auth_mode = callers.auth_mode
-        self._callers = callers
+        self._callers = server.node.api.callers
+        self.auth_mode = self._callers.auth_mode
         self._operation = operation
         self._on_revoked = on_revoked
-        self._slots = slots
-        self._turns = turns
+        self._slots = server.slots
+        self._turns = server.node.turns
         self._scram: ScramExchange | None = None
         self._ticket = ExitStack()
         self._has_password = self._has_ended = False

@@ -9,12 +9,10 @@ from enum import IntEnum, auto
 
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps
-from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
+from node.protocols.connection.budget import LARGE_OUTPUT_BYTES, BudgetedConnection, MemoryBudget
 
 # Deliveries stop when a turn has produced this much, or when the socket takes no more.
 TURN_BYTES_HIGH = 128 << 10
-# From this size on, the output of a turn is counted even before it is written.
-LARGE_OUTPUT_BYTES = 1 << 20
 
 Buffer = bytes | bytearray | memoryview
 
@@ -48,13 +46,8 @@ class Output:
         # These follow frames that are still being encoded, which come first. Each has its size.
         self._later: deque[tuple[Steps[bytes] | bytes, int]] = deque()
         self._later_bytes = 0
-        self._is_paused = False
+        self.is_paused = False  # The socket takes no more, because the client does not read.
         self._phase = _DELIVERING
-
-    @property
-    def is_paused(self) -> bool:
-        """Returns whether the socket takes no more, because the client does not read."""
-        return self._is_paused
 
     def send(self, frames: bytes) -> None:
         """Collects frames. All those of one turn of the event loop leave in one write."""
@@ -130,7 +123,7 @@ class Output:
         self._transport.writelines(parts)
         size = sum(map(len, parts))
         self.sent_bytes += size
-        if self._is_paused:  # The transport keeps whole parts, however much of them it has sent.
+        if self.is_paused:  # The transport keeps whole parts, however much of them it has sent.
             self._hold(self._held_bytes + size)
 
     def flush(self) -> None:
@@ -142,17 +135,17 @@ class Output:
             self.has_written = True
             self.sent_bytes += size
             self._transport.write(b"".join(frames))
-        if self._is_paused or self._held_bytes:
+        if self.is_paused or self._held_bytes:
             self._hold_unsent()
-        if self._phase is _DELIVERING and not (self.has_room or self._is_paused or self._later):
+        if self._phase is _DELIVERING and not (self.has_room or self.is_paused or self._later):
             self.has_room = True
             self._connection.resume_output()
 
     def pause(self) -> None:
-        self._is_paused, self.has_room = True, False
+        self.is_paused, self.has_room = True, False
 
     def resume(self) -> None:
-        self._is_paused = False
+        self.is_paused = False
         # The transport calls this in the middle of its own write.
         asyncio.get_running_loop().call_soon(self.flush)
 
@@ -174,7 +167,7 @@ class Output:
         self._hold(0)
 
     def _hold_unsent(self) -> None:
-        unread = self._transport.get_write_buffer_size() if self._is_paused else 0
+        unread = self._transport.get_write_buffer_size() if self.is_paused else 0
         self._hold(self._size + self._later_bytes + unread)
 
     def _hold(self, size: int) -> None:

@@ -110,11 +110,7 @@ class ProtocolServer:
         for connection in list(self.connections):
             connection.terminate()
         await self._wait_for_connections(None)
-        await self.close_modules()
         await self.tasks.cancel_and_wait()
-
-    async def close_modules(self) -> None:
-        """Releases the protocol's node-wide state, after all connections have ended."""
 
     def log_level(self) -> int:
         """Returns the level for an error of a client. Most are hidden, as clients can flood."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
 from node.api.admin.security import SecurityApi
 from node.api.auth.permissions import Action, Permission
 from node.base.rpc.errors import RequestRefused
@@ -27,21 +25,9 @@ _OF_CLUSTER = {
 }
 
 
-async def topic_operations(security: SecurityApi, call: KafkaCall, name: str) -> set[int]:
-    """`name` is the topic's full name."""
-    return await _allowed(security, call, name, _OF_TOPIC)
-
-
-async def cluster_operations(security: SecurityApi, call: KafkaCall) -> set[int]:
-    return await _allowed(security, call, None, _OF_CLUSTER)
-
-
-async def _allowed(
-    security: SecurityApi,
-    call: KafkaCall,
-    topic: str | None,
-    operations: Mapping[Action, Sequence[Operation]],
-) -> set[int]:
+async def allowed_operations(security: SecurityApi, call: KafkaCall, topic: str | None) -> set[int]:
+    """`topic` is a full name, or None for the cluster."""
+    operations = _OF_CLUSTER if topic is None else _OF_TOPIC
     asked = [Permission(action, topic) for action in operations]
     try:
         held = await security.held_permissions(asked, call.context)

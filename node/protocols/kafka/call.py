@@ -32,10 +32,6 @@ class KafkaCall:
     first_error: KafkaCode = KafkaCode.NONE
     _unpaced_rows: int = 0
 
-    @property
-    def client_host(self) -> str:
-        return self.context.client_host()
-
     def fail(self, why: KafkaCode | RequestRefused) -> KafkaCode:
         """Returns the code to put in the response. Metrics count the first one of each request."""
         code = code_of(why) if isinstance(why, RequestRefused) else why
@@ -57,6 +53,14 @@ class KafkaCall:
             await self.pace(1 + len(step))
             if len(step) < _ROWS_PER_TURN:
                 return found
+
+    async def merged(self, topics: Iterable[tuple[str, list[int]]]) -> dict[str, dict[int, None]]:
+        """Returns the partitions of each topic in the order of the request, without repeats."""
+        asked: dict[str, dict[int, None]] = {}
+        for name, partitions in topics:
+            asked.setdefault(name, {}).update(dict.fromkeys(partitions))
+            await self.pace()
+        return asked
 
     def limit_time(self, timeout_ms: int) -> None:
         """Makes the API calls of this request give up after `timeout_ms` from now."""

@@ -5,7 +5,6 @@ received bytes -> frame -> login -> quota -> handler -> response, in the order o
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Mapping
 from functools import partial
@@ -27,8 +26,6 @@ from node.protocols.kafka.request_check import STEP_ELEMENTS, MalformedRequest
 from node.protocols.kafka.routes import CloseConnection, KafkaRoute
 from node.protocols.kafka.sasl import SaslRequests
 
-logger = logging.getLogger(__name__)
-
 PRODUCE_BYTES_MAX = 64 << 20
 REQUEST_BYTES_MAX = 8 << 20
 LOGIN_BYTES_MAX = 32 << 10
@@ -39,6 +36,8 @@ _CLOSED = "CONNECTION_CLOSED"
 class KafkaConnection(PipelinedConnection):
     """Passes requests to their routes. The first request that needs an identity fixes it."""
 
+    closing_log_format = "closing the Kafka connection of %s: %s"
+
     def __init__(self, server: ProtocolServer, routes: Mapping[int, KafkaRoute]) -> None:
         self._frames = FrameBuffer()
         super().__init__(server, self._frames, "KafkaConnect")
@@ -46,7 +45,7 @@ class KafkaConnection(PipelinedConnection):
         self._counted = server.counted
         self._work = server.node.api.work
         self._sasl = SaslRequests(self.login)
-        self.set_deadline(LOGIN_S_MAX, self._check_login)
+        self.expect_login(LOGIN_S_MAX)
 
     def start_requests(self) -> bool:
         try:
@@ -59,10 +58,6 @@ class KafkaConnection(PipelinedConnection):
 
     def on_revoked(self, why: str) -> None:
         self.abort("its credentials are no longer valid")
-
-    def log_closing(self, why: str) -> None:
-        level = self.server.log_level()
-        logger.log(level, "closing the Kafka connection of %s: %s", self.peer[0], why)
 
     def _start_frames(self) -> bool:
         login, elements = self.login, 0
@@ -164,7 +159,3 @@ class KafkaConnection(PipelinedConnection):
             return 0
         wait_s = self._callers.quota_wait_s(self.login.context, traffic)
         return min(math.ceil(wait_s * 1000), 2**31 - 1)
-
-    def _check_login(self) -> None:
-        if not self.login.is_trusted:
-            self.abort(f"it has not authenticated within {LOGIN_S_MAX:.0f} s")

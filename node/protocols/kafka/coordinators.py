@@ -13,7 +13,7 @@ from node.protocols.kafka.brokers import BrokerAddress
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
 
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
@@ -23,12 +23,6 @@ _TIMEOUT_MS = 5_000
 
 class KafkaCoordinators(KafkaModule):
     """Directs clients to the node that serves a group or a transactional id."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._groups = parts.api.groups
-        self._transactions = parts.api.transactions.fenced
-        self._brokers = parts.brokers
-        self._node_id = parts.config.node_id
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(FindCoordinatorRequest, 0, 6, self._find)
@@ -73,7 +67,7 @@ class KafkaCoordinators(KafkaModule):
             code = call.fail(transaction_code(refused, knows_fenced=False))
             return _failed(code, refused.error.message)
         brokers = self._brokers.live()
-        return _found(brokers.get(node_id) or brokers[self._node_id])
+        return _found(brokers.get(node_id) or brokers[self._config.node_id])
 
 
 def _found(broker: BrokerAddress) -> dict[str, Any]:

@@ -88,6 +88,10 @@ class KafkaRefused(Exception):
         self.code = code
 
 
+def invalid_request(message: str) -> KafkaRefused:
+    return KafkaRefused(KafkaCode.INVALID_REQUEST, message)
+
+
 _REASONS: dict[KafkaCode, tuple[str, ...]] = {
     KafkaCode.NOT_LEADER_OR_FOLLOWER: (
         "NO_LEADER",

@@ -11,9 +11,9 @@ from typing import Any
 from kafka.protocol.consumer import FetchRequest
 
 from node.api.auth.quotas import Traffic
-from node.api.topics.log_reading import FetchedPartition, LogReadingApi
+from node.api.topics.log_reading import FetchedPartition
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedWork
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
@@ -94,9 +94,9 @@ class _ResponseRoom:
 class KafkaFetch(KafkaModule):
     """Waits without holding records. Only a few requests at a time then fill their responses."""
 
-    def __init__(self, api: LogReadingApi, work: PacedWork) -> None:
-        self._api = api
-        self._work = work
+    def __init__(self, server: ProtocolServer) -> None:
+        super().__init__(server)
+        self._log = self._api.log_reading
         self._encoded = EncodedBatches(CACHE_BYTES_MAX)
         self._filling = asyncio.Semaphore(FILLING_MAX)
         # These wait for other nodes, and must not delay the rest.
@@ -117,7 +117,7 @@ class KafkaFetch(KafkaModule):
     async def _fetch(self, call: KafkaCall, request: Any) -> list[bytes]:
         if request.session_epoch not in (-1, 0):
             code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
-            return await self._work.run(
+            return await self._api.work.run(
                 encode_fetch_response(call.version, call.throttle_ms(), code, [])
             )
         asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
@@ -138,7 +138,7 @@ class KafkaFetch(KafkaModule):
         topics = await call.rows(
             (t.topic, list(islice(answers, len(t.partitions)))) for t in request.topics
         )
-        return await self._work.run(
+        return await self._api.work.run(
             encode_fetch_response(call.version, call.throttle_ms(), KafkaCode.NONE, topics)
         )
 
@@ -148,7 +148,7 @@ class KafkaFetch(KafkaModule):
         woken = asyncio.Event()
         self._waiting[woken] = None
         try:
-            await self._api.wait(
+            await self._log.wait(
                 partitions,
                 call.context,
                 min_bytes=min(request.min_bytes, RESPONSE_BYTES_MAX),
@@ -169,7 +169,7 @@ class KafkaFetch(KafkaModule):
         while one.refused is None and one.offset < one.readable_end and room.allows(bytes_max):
             before = one.offset
             try:
-                deliveries = await self._api.read(one, call.context, min(bytes_max, room.bytes))
+                deliveries = await self._log.read(one, call.context, min(bytes_max, room.bytes))
             except RequestRefused as refused:
                 one.refused = refused
                 break
@@ -180,7 +180,7 @@ class KafkaFetch(KafkaModule):
                 if size > min(bytes_max, room.bytes) and not room.is_empty:
                     return batches
                 batches += encoded
-                self._api.count_sent(delivery, size, call.context)
+                self._log.count_sent(delivery, size, call.context)
                 bytes_max, room.bytes, room.is_empty = bytes_max - size, room.bytes - size, False
             # The next batch is probably as large as the last, and is not read if it would not fit.
             if one.offset == before or (deliveries and size > min(bytes_max, room.bytes)):

@@ -43,5 +43,5 @@ def group_code(call: KafkaCall, why: Failure | KafkaRefused | None) -> KafkaCode
     else:
         code = _FINAL.get(why.reason, KafkaCode.COORDINATOR_NOT_AVAILABLE)
     if code in _EXPLAINED and not call.first_error:
-        logger.info("refused a group request from %s: %s", call.client_host, why)
+        logger.info("refused a group request from %s: %s", call.context.client_host(), why)
     return code if code in _STEPS_OF_A_REBALANCE else call.fail(code)

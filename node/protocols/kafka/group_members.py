@@ -34,7 +34,7 @@ from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.consumer_protocol import parse_assignment, subscribed_topics
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 
 # Larger assignments are passed on without being read, and listings do not show their partitions.
 _PARSED_BYTES_MAX = 1 << 20
@@ -44,16 +44,11 @@ _NAME_BYTES = 4  # Metadata and assignments can name a topic in about this many 
 class KafkaGroupMembers(KafkaModule):
     """Translates the classic group protocol."""
 
-    def __init__(self, parts: KafkaParts) -> None:
-        self._groups = parts.api.groups
-
     def routes(self) -> Iterable[KafkaRoute]:
-        return (
-            KafkaRoute(JoinGroupRequest, 0, 9, self._join, cancels_on_close=True),
-            KafkaRoute(SyncGroupRequest, 0, 5, self._sync, cancels_on_close=True),
-            KafkaRoute(HeartbeatRequest, 0, 4, self._heartbeat),
-            KafkaRoute(LeaveGroupRequest, 0, 5, self._leave),
-        )
+        yield KafkaRoute(JoinGroupRequest, 0, 9, self._join, cancels_on_close=True)
+        yield KafkaRoute(SyncGroupRequest, 0, 5, self._sync, cancels_on_close=True)
+        yield KafkaRoute(HeartbeatRequest, 0, 4, self._heartbeat)
+        yield KafkaRoute(LeaveGroupRequest, 0, 5, self._leave)
 
     async def _join(self, call: KafkaCall, request: Any) -> Any:
         try:
@@ -156,7 +151,7 @@ async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
         member_id=request.member_id,
         instance_id=request.group_instance_id,
         client_id=call.client_id,
-        client_host=call.client_host,
+        client_host=call.context.client_host(),
         session_timeout_ms=request.session_timeout_ms,
         rebalance_timeout_ms=(
             request.session_timeout_ms if rebalance_timeout_ms < 0 else rebalance_timeout_ms

@@ -22,7 +22,7 @@ from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.names import kafka_name, topic_name
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
 from node.protocols.kafka.transactions import producer_of
 
@@ -38,34 +38,23 @@ _RETRIABLE = (
 )
 
 
+_Failures = Mapping[PartitionName, Failure | KafkaRefused]
+
+
 class KafkaGroupOffsets(KafkaModule):
     """Translates the requests on committed offsets. Leader epochs are always -1."""
 
-    def __init__(self, parts: KafkaParts) -> None:
-        self._groups = parts.api.groups
-        self._transactions = parts.api.transactions.fenced
-
     def routes(self) -> Iterable[KafkaRoute]:
-        return (
-            KafkaRoute(OffsetCommitRequest, 2, 8, self._commit),
-            KafkaRoute(TxnOffsetCommitRequest, 0, 5, self._stage),
-            KafkaRoute(OffsetFetchRequest, 1, 7, self._fetch),
-            KafkaRoute(OffsetDeleteRequest, 0, 0, self._delete),
-        )
+        yield KafkaRoute(OffsetCommitRequest, 2, 8, self._commit)
+        yield KafkaRoute(TxnOffsetCommitRequest, 0, 5, self._stage)
+        yield KafkaRoute(OffsetFetchRequest, 1, 7, self._fetch)
+        yield KafkaRoute(OffsetDeleteRequest, 0, 0, self._delete)
 
     async def _commit(self, call: KafkaCall, request: Any) -> Any:
         generation = request.generation_id_or_member_epoch
         claim = MemberClaim(request.member_id, request.group_instance_id, generation)
-        offsets = await _offsets_of(call, request)
-        try:
-            failures = await self._write(call, request, claim, offsets)
-        except FAILURES as why:
-            failures = dict.fromkeys(offsets, why)
-        entry = OffsetCommitResponse.OffsetCommitResponseTopic
-        results = await _results(
-            call, request, failures, entry, entry.OffsetCommitResponsePartition
-        )
-        return OffsetCommitResponse(topics=results)
+        failures = await self._write(call, request, claim)
+        return await _response(OffsetCommitResponse, call, request, failures)
 
     async def _stage(self, call: KafkaCall, request: Any) -> Any:
         async def enlist(names: Sequence[PartitionName]) -> TransactionRef:
@@ -83,33 +72,21 @@ class KafkaGroupOffsets(KafkaModule):
                 raise KafkaRefused(code, refused.error.message) from refused
 
         claim = MemberClaim(request.member_id, request.group_instance_id, request.generation_id)
-        offsets = await _offsets_of(call, request)
-        failures: Mapping[PartitionName, Failure | KafkaRefused]
-        try:
-            failures = await self._write(call, request, claim, offsets, enlist)
-        except (*FAILURES, KafkaRefused) as why:
-            failures = dict.fromkeys(offsets, why)
-        entry = TxnOffsetCommitResponse.TxnOffsetCommitResponseTopic
-        results = await _results(
-            call, request, failures, entry, entry.TxnOffsetCommitResponsePartition
-        )
-        return TxnOffsetCommitResponse(topics=results)
+        failures = await self._write(call, request, claim, enlist)
+        return await _response(TxnOffsetCommitResponse, call, request, failures)
 
     async def _write(
-        self,
-        call: KafkaCall,
-        request: Any,
-        claim: MemberClaim,
-        offsets: Mapping[PartitionName, CommittedOffset],
-        enlist: Enlist | None = None,
-    ) -> dict[PartitionName, Failure]:
+        self, call: KafkaCall, request: Any, claim: MemberClaim, enlist: Enlist | None = None
+    ) -> _Failures:
+        group, offsets = request.group_id, await _offsets_of(call, request)
         failures: dict[PartitionName, Failure] = {}
-        for names in _parts(list(offsets)):
-            part = {name: offsets[name] for name in names}
-            failures |= await self._groups.commit(
-                request.group_id, claim, part, call.context, enlist
-            )
-            await call.pace(len(part))
+        try:
+            for names in _parts(list(offsets)):
+                part = {name: offsets[name] for name in names}
+                failures |= await self._groups.commit(group, claim, part, call.context, enlist)
+                await call.pace(len(part))
+        except (*FAILURES, KafkaRefused) as why:
+            return dict.fromkeys(offsets, why)
         return failures
 
     async def _read(
@@ -137,17 +114,10 @@ class KafkaGroupOffsets(KafkaModule):
             )
         except FAILURES as why:
             return OffsetDeleteResponse(error_code=group_code(call, why), topics=[])
-        entry = OffsetDeleteResponse.OffsetDeleteResponseTopic
-        results = await _results(
-            call, request, failures, entry, entry.OffsetDeleteResponsePartition
-        )
-        return OffsetDeleteResponse(error_code=0, topics=results)
+        return await _response(OffsetDeleteResponse, call, request, failures)
 
     async def _fetch(self, call: KafkaCall, request: Any) -> Any:
-        asked: dict[str, dict[int, None]] = {}
-        for topic in request.topics or ():
-            asked.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
-            await call.pace()
+        asked = await call.merged((t.name, t.partition_indexes) for t in request.topics or ())
         names = await call.rows((_full_name(name), n) for name in asked for n in asked[name])
         code = KafkaCode.NONE
         try:
@@ -227,14 +197,10 @@ def _full_name(name: str) -> str:
         return _NO_TOPIC
 
 
-async def _results(
-    call: KafkaCall,
-    request: Any,
-    failures: Mapping[PartitionName, Failure | KafkaRefused],
-    topic_entry: Any,
-    partition_entry: Any,
-) -> list[Any]:
-    """Returns an error code for each partition of the request."""
+async def _response(kind: Any, call: KafkaCall, request: Any, failures: _Failures) -> Any:
+    """Returns a response of this class with an error code for each partition of the request."""
+    topic_entry = getattr(kind, f"{kind.__name__}Topic")
+    partition_entry = getattr(topic_entry, f"{kind.__name__}Partition")
     results = []
     for topic in request.topics:
         name, indexes = _full_name(topic.name), (one.partition_index for one in topic.partitions)
@@ -243,4 +209,4 @@ async def _results(
             for n in indexes
         )
         results.append(topic_entry(name=topic.name, partitions=partitions))
-    return results
+    return kind(topics=results)

@@ -11,7 +11,6 @@ from typing import Any
 from kafka.protocol.admin import DeleteRecordsRequest, DeleteRecordsResponse
 from kafka.protocol.consumer import ListOffsetsRequest, ListOffsetsResponse
 
-from node.api.broker import BrokerApi
 from node.api.records import NUMBER_MAX
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -33,9 +32,6 @@ _DeletedTopic = DeleteRecordsResponse.DeleteRecordsTopicResult
 
 class KafkaLogOffsets(KafkaModule):
     """Asks each partition's leader, so that a result includes every acknowledged record."""
-
-    def __init__(self, api: BrokerApi) -> None:
-        self._api = api
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(ListOffsetsRequest, 1, 7, self._list_offsets, cancels_on_close=True)

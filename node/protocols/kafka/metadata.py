@@ -18,13 +18,14 @@ from node.api.topics.topology import PartitionPlace, Topic
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.admin.topic_configs import new_configs
-from node.protocols.kafka.authorized_operations import cluster_operations, topic_operations
+from node.protocols.kafka.authorized_operations import allowed_operations
 from node.protocols.kafka.brokers import BrokerAddress
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.names import topic_name, topic_uuid
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import find_topics, names_by_uuid, visible_topics
 from quorumq.v1 import admin_pb2 as pb
 
@@ -43,13 +44,8 @@ _PartitionRow = _TopicRow.MetadataResponsePartition
 class MetadataRequests(KafkaModule):
     """Describes nodes and topics, and creates missing topics on request."""
 
-    def __init__(self, parts: KafkaParts) -> None:
-        self._admin = parts.api.admin
-        self._topology = parts.api.admin.topology
-        self._security = parts.api.security
-        self._config = parts.config
-        self._brokers = parts.brokers
-        self._tasks = parts.tasks
+    def __init__(self, server: ProtocolServer) -> None:
+        super().__init__(server)
         self._answers = 0
         self._listed_until: dict[int, float] = {}  # by node id
 
@@ -57,7 +53,7 @@ class MetadataRequests(KafkaModule):
         yield KafkaRoute(MetadataRequest, 0, 12, self._metadata)
 
     def start(self) -> None:
-        self._tasks.start(self._watch_brokers(), name="brokers")
+        self._server.tasks.start(self._watch_brokers(), name="brokers")
 
     async def _watch_brokers(self) -> None:
         async for _ in every(1.0, at_once=True):
@@ -94,7 +90,7 @@ class MetadataRequests(KafkaModule):
                 rows.append(self._topic_row(name, topic, brokers, is_cut_off=is_cut_off))
                 work += topic.partitions
                 if request.include_topic_authorized_operations:
-                    allowed = await topic_operations(self._security, call, topic.name)
+                    allowed = await allowed_operations(self._security, call, topic.name)
                     rows[-1].authorized_operations = allowed
             else:
                 rows.append(_TopicRow(error_code=call.fail(topic), name=name))
@@ -109,7 +105,7 @@ class MetadataRequests(KafkaModule):
             topics=rows,
         )
         if request.include_cluster_authorized_operations:
-            response.authorized_operations = await cluster_operations(self._security, call)
+            response.authorized_operations = await allowed_operations(self._security, call, None)
         return response
 
     async def _names(self, call: KafkaCall, asked: list[Any], rows: list[Any]) -> list[str]:
@@ -150,7 +146,7 @@ class MetadataRequests(KafkaModule):
         for name in islice(missing, CREATIONS_MAX):
             try:
                 request = pb.CreateTopicRequest(name=topic_name(name), config=config)
-                await self._admin.create_topic(request, call.context)
+                await self._api.admin.create_topic(request, call.context)
             except RequestRefused as refused:
                 if refused.reason != "ALREADY_EXISTS":
                     refusals[name] = _code(refused)

@@ -13,14 +13,13 @@ from weakref import WeakKeyDictionary
 from kafka.protocol.producer import ProduceRequest, ProduceResponse
 
 from node.api.auth.quotas import Traffic
-from node.api.broker import BrokerApi
 from node.api.records import BatchLimits
 from node.api.topics.log_writing import AppendTarget, SelfFencedSequence
 from node.api.transactions.fenced import ProducerEpoch
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
-from node.protocols.connection.inflations import Inflations
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder
 from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
@@ -74,8 +73,10 @@ class _PendingBatch:
     def fail(self, why: KafkaRefused | RequestRefused) -> None:
         if isinstance(why, KafkaRefused):
             self.code, self.message = why.code, str(why)
+        elif why.reason == "BAD_NAME":
+            self.code, self.message = KafkaCode.UNKNOWN_TOPIC_OR_PARTITION, why.error.message
         else:
-            self.code, self.message = _partition_code(why), why.error.message
+            self.code, self.message = code_of(why), why.error.message
 
     def name_records(self, faults: dict[int, str]) -> None:
         self.record_errors = [
@@ -96,12 +97,12 @@ _HeldBatch = tuple[_PendingBatch, bytes, KafkaBatchHeader]
 class KafkaProduce(KafkaModule):
     """Stores every batch durably before it responds, whatever `acks` is."""
 
-    def __init__(self, api: BrokerApi, inflations: Inflations) -> None:
-        self._api = api.log_writing
-        self._transactions = api.transactions.fenced
+    def __init__(self, server: ProtocolServer) -> None:
+        super().__init__(server)
+        self._log = self._api.log_writing
         # Requests can still start after their connection has closed, so the keys are weak.
         self._orders: WeakKeyDictionary[asyncio.Future[None], ProduceOrder] = WeakKeyDictionary()
-        self._inflations = inflations
+        self._inflations = server.budget.inflations
         self._unyielded_bytes = 0
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -203,7 +204,7 @@ class KafkaProduce(KafkaModule):
     async def _admit(
         self, call: KafkaCall, pending: _PendingBatch, data: bytes
     ) -> KafkaBatchHeader:
-        self._api.count_received(len(data), call.context)
+        self._log.count_received(len(data), call.context)
         header = parse_header(data)
         if header.producer_id >= 0:
             pending.sequence = SelfFencedSequence(
@@ -212,7 +213,7 @@ class KafkaProduce(KafkaModule):
         if not call.context.time_remaining():  # Each refusal may have waited for the controller.
             raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")
         name, partition = pending.key
-        pending.target = target = await self._api.target(topic_name(name), partition, call.context)
+        pending.target = target = await self._log.target(topic_name(name), partition, call.context)
         if header.attributes & CODEC_MASK == KafkaCodec.ZSTD and call.version < _FIRST_ZSTD_VERSION:
             text = f"zstd needs version {_FIRST_ZSTD_VERSION} of Produce"
             raise KafkaRefused(KafkaCode.UNSUPPORTED_COMPRESSION_TYPE, text)
@@ -248,8 +249,8 @@ class KafkaProduce(KafkaModule):
             batch = decoder.batch
             del decoder
             if len(batch) > max(LARGE_BODY_BYTES, _GROWTH_MAX * len(data)):
-                return await self._api.append(target, batch, sequence, call.context)
-        return await self._api.append(target, batch, sequence, call.context)
+                return await self._log.append(target, batch, sequence, call.context)
+        return await self._log.append(target, batch, sequence, call.context)
 
     async def _yield_after(self, size: int) -> None:
         self._unyielded_bytes += size
@@ -349,8 +350,3 @@ def _response(pending: _PendingBatch) -> Any:
         record_errors=pending.record_errors,
         error_message=pending.message,
     )
-
-
-def _partition_code(refused: RequestRefused) -> KafkaCode:
-    is_unknown = refused.reason == "BAD_NAME"
-    return KafkaCode.UNKNOWN_TOPIC_OR_PARTITION if is_unknown else code_of(refused)

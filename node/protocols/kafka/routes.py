@@ -6,10 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from cluster.tasks import TaskGroup
 from node.api.auth.quotas import Traffic
-from node.api.broker import BrokerApi
-from node.base.config import NodeConfig
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.call import KafkaCall
 
@@ -49,19 +47,19 @@ class KafkaRoute:
         return str(self.request.__name__).removesuffix("Request")
 
 
-@dataclass(frozen=True, slots=True)
-class KafkaParts:
-    """Holds what modules are built from."""
-
-    api: BrokerApi
-    config: NodeConfig
-    brokers: KafkaBrokers
-    # The server cancels these tasks when it closes. An exception in one stops the node.
-    tasks: TaskGroup
-
-
 class KafkaModule:
     """Serves related APIs. It is built before the node has joined its cluster."""
+
+    def __init__(self, server: ProtocolServer) -> None:
+        self._server = server
+        self._api = server.node.api
+        self._config = server.node.config
+        self._topology = self._api.admin.topology
+        self._definitions = self._api.admin.definitions
+        self._security = self._api.security
+        self._groups = self._api.groups
+        self._transactions = self._api.transactions.fenced
+        self._brokers = KafkaBrokers(self._api, self._config)
 
     def routes(self) -> Iterable[KafkaRoute]:
         raise NotImplementedError
@@ -71,6 +69,3 @@ class KafkaModule:
 
     def start_draining(self) -> None:
         """Answers waiting requests, and keeps later ones from waiting."""
-
-    async def close(self) -> None:
-        """Releases resources after all handlers have ended, even if `start` was never called."""

@@ -15,7 +15,6 @@ from node.protocols.kafka.admin.quota_admin import QuotaRequests
 from node.protocols.kafka.admin.scram_admin import ScramRequests
 from node.protocols.kafka.admin.topic_admin import TopicRequests
 from node.protocols.kafka.admin.transaction_admin import KafkaTransactionAdmin
-from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.connection import KafkaConnection
 from node.protocols.kafka.coordinators import KafkaCoordinators
 from node.protocols.kafka.fetch import KafkaFetch
@@ -24,7 +23,7 @@ from node.protocols.kafka.group_offsets import KafkaGroupOffsets
 from node.protocols.kafka.log_offsets import KafkaLogOffsets
 from node.protocols.kafka.metadata import MetadataRequests
 from node.protocols.kafka.produce import KafkaProduce
-from node.protocols.kafka.routes import KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaRoute
 from node.protocols.kafka.transactions import KafkaTransactions
 from node.protocols.kafka.versions import Negotiation
 
@@ -35,31 +34,30 @@ class KafkaServer(ProtocolServer):
     """Serves the Kafka protocol. It accepts connections and requests while the node drains."""
 
     def __init__(self, node: ServerParts, port: Port) -> None:
-        api, config = node.api, node.config
-        budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
-        super().__init__("kafka", node, port, idle_s=config.kafka_idle_ms / 1000, budget=budget)
-        parts = KafkaParts(api, config, KafkaBrokers(api, config), self.tasks)
+        idle_s = node.config.kafka_idle_ms / 1000
+        budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=0)
+        super().__init__("kafka", node, port, idle_s=idle_s, budget=budget)
         self.routes: dict[int, KafkaRoute] = {}
         self.modules = [
-            Negotiation(self.routes, api),
-            MetadataRequests(parts),
-            TopicRequests(parts),
-            ConfigRequests(parts),
-            ClusterRequests(parts),
-            PlacementRequests(parts),
-            LogDirRequests(parts),
-            AclRequests(parts),
-            ScramRequests(parts),
-            QuotaRequests(parts),
-            KafkaProduce(api, budget.inflations),
-            KafkaFetch(api.log_reading, api.work),
-            KafkaLogOffsets(api),
-            KafkaCoordinators(parts),
-            KafkaGroupMembers(parts),
-            KafkaGroupOffsets(parts),
-            KafkaGroupAdmin(parts),
-            KafkaTransactions(parts),
-            KafkaTransactionAdmin(parts),
+            Negotiation(self, self.routes),
+            MetadataRequests(self),
+            TopicRequests(self),
+            ConfigRequests(self),
+            ClusterRequests(self),
+            PlacementRequests(self),
+            LogDirRequests(self),
+            AclRequests(self),
+            ScramRequests(self),
+            QuotaRequests(self),
+            KafkaProduce(self),
+            KafkaFetch(self),
+            KafkaLogOffsets(self),
+            KafkaCoordinators(self),
+            KafkaGroupMembers(self),
+            KafkaGroupOffsets(self),
+            KafkaGroupAdmin(self),
+            KafkaTransactions(self),
+            KafkaTransactionAdmin(self),
         ]
         for module in self.modules:
             self.routes.update((route.request.API_KEY, route) for route in module.routes())
@@ -75,7 +73,3 @@ class KafkaServer(ProtocolServer):
     def start_draining(self) -> None:
         for module in self.modules:
             module.start_draining()
-
-    async def close_modules(self) -> None:
-        for module in self.modules:
-            await module.close()

@@ -19,10 +19,11 @@ from kafka.protocol.producer import transaction as wire
 
 from node.api.transactions.fenced import ProducerEpoch
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.names import topic_name
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
 
 _FIRST_FENCED_VERSION, _FIRST_FENCED_INIT_VERSION, _FIRST_BUMPING_VERSION = 2, 4, 5
@@ -39,25 +40,22 @@ class _Joined(NamedTuple):
 class KafkaTransactions(KafkaModule):
     """Works on every node, because the broker forwards each call to its coordinator."""
 
-    def __init__(self, parts: KafkaParts) -> None:
-        self._writing = parts.api.log_writing
-        self._transactions = parts.api.transactions.fenced
+    def __init__(self, server: ProtocolServer) -> None:
+        super().__init__(server)
         self._joined: WeakKeyDictionary[asyncio.Future[None], _Joined] = WeakKeyDictionary()
 
     def routes(self) -> Iterable[KafkaRoute]:
-        return (
-            KafkaRoute(wire.InitProducerIdRequest, 0, 5, self._init_producer_id),
-            # Later versions are sent only between Kafka's brokers.
-            KafkaRoute(wire.AddPartitionsToTxnRequest, 0, 3, self._add_partitions),
-            KafkaRoute(wire.AddOffsetsToTxnRequest, 0, 4, self._add_offsets),
-            KafkaRoute(wire.EndTxnRequest, 0, 5, self._end),
-        )
+        yield KafkaRoute(wire.InitProducerIdRequest, 0, 5, self._init_producer_id)
+        # Later versions are sent only between Kafka's brokers.
+        yield KafkaRoute(wire.AddPartitionsToTxnRequest, 0, 3, self._add_partitions)
+        yield KafkaRoute(wire.AddOffsetsToTxnRequest, 0, 4, self._add_offsets)
+        yield KafkaRoute(wire.EndTxnRequest, 0, 5, self._end)
 
     async def _init_producer_id(self, call: KafkaCall, request: Any) -> Any:
         response = wire.InitProducerIdResponse
         try:
             if request.transactional_id is None:
-                token = await self._writing.open_producer(call.context)
+                token = await self._api.log_writing.open_producer(call.context)
                 return response(error_code=0, producer_id=token, producer_epoch=0)
             if (request.producer_id < 0) != (request.producer_epoch < 0):
                 raise bad_request("producer_epoch", "must be given together with the producer id")
@@ -117,7 +115,7 @@ class KafkaTransactions(KafkaModule):
                     # After one refusal, the rest would each wait for the controller.
                     if refusal is None:
                         name = topic_name(topic.name)
-                        await self._writing.target(name, partition, call.context)
+                        await self._api.log_writing.target(name, partition, call.context)
                         names.append((name, partition))
                 except RequestRefused as refused:
                     refusal = call.fail(_partition_code(refused))

@@ -8,7 +8,7 @@ from typing import Any
 from kafka.protocol.metadata import ApiVersionsRequest, ApiVersionsResponse
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
-from node.api.broker import BrokerApi
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
@@ -20,8 +20,8 @@ _TRANSACTION_FEATURE, _TRANSACTION_LEVEL = "transaction.version", 2
 class Negotiation(KafkaModule):
     """Declares the APIs that a client may use before it has authenticated."""
 
-    def __init__(self, served: Mapping[int, KafkaRoute], api: BrokerApi) -> None:
-        self._transactions = api.transactions
+    def __init__(self, server: ProtocolServer, served: Mapping[int, KafkaRoute]) -> None:
+        super().__init__(server)
         self._served = served
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -41,7 +41,7 @@ class Negotiation(KafkaModule):
             ],
         )
         # The versions above do not depend on this, so that all nodes report the same ones.
-        if self._transactions.is_available:
+        if self._api.transactions.is_available:
             name, level = _TRANSACTION_FEATURE, _TRANSACTION_LEVEL
             response.supported_features = [
                 response.SupportedFeatureKey(name=name, min_version=level, max_version=level)

@@ -8,7 +8,6 @@ effects.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Coroutine, Sequence
 from typing import Any
@@ -33,8 +32,6 @@ from node.protocols.redis.session import (
     as_reply,
 )
 
-logger = logging.getLogger(__name__)
-
 LOGIN_S_MAX = 30.0
 # Many clients send a whole pipeline before they read, so commands continue up to this backlog.
 UNREAD_BYTES_MAX = 32 << 20
@@ -55,6 +52,8 @@ _NO_REPLY = object()
 class RedisConnection(ClientConnection):
     """Takes commands from the parser, starts each when its turn has come, and sends the replies."""
 
+    closing_log_format = "closing the Redis connection of %s: %a"
+
     def __init__(self, server: ProtocolServer, shared: SharedBySessions) -> None:
         self._commands = CommandParser()
         super().__init__(server, self._commands, _LOGIN_OPERATION)
@@ -67,7 +66,7 @@ class RedisConnection(ClientConnection):
         self._running_ids: set[tuple[bytes, int]] = set()
         self._further_adds = 0  # A run of XADDs has one place in `_replies`. These are the rest.
         self._has_eof = False
-        self.set_deadline(LOGIN_S_MAX, self._check_login)
+        self.expect_login(LOGIN_S_MAX)
 
     # --- the connection layer
 
@@ -120,10 +119,6 @@ class RedisConnection(ClientConnection):
     def on_revoked(self, why: str) -> None:
         self.abort("its credentials are no longer valid")
 
-    def log_closing(self, why: str) -> None:
-        level = self.server.log_level()
-        logger.log(level, "closing the Redis connection of %s: %a", self.peer[0], why)
-
     # --- the login
 
     async def log_in(self, credentials: Credentials | None) -> None:
@@ -136,7 +131,7 @@ class RedisConnection(ClientConnection):
     def log_out(self) -> None:
         self._replace_login(self._new_login())
         self.activity.user = ""
-        self.set_deadline(LOGIN_S_MAX, self._check_login)
+        self.expect_login(LOGIN_S_MAX)
 
     def _new_login(self) -> Login:
         login = self.new_login()
@@ -149,10 +144,6 @@ class RedisConnection(ClientConnection):
         self.session.writers.clear()
         if self.is_lost:
             login.end()
-
-    def _check_login(self) -> None:
-        if not self.login.is_trusted:
-            self.abort(f"it has not authenticated within {LOGIN_S_MAX:.0f} s")
 
     # --- commands
 

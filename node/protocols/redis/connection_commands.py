@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 
 from node.api.admin.connections.calls import client_text
-from node.api.auth.credentials import BearerToken, Credentials, Password
 from node.api.auth.options import AuthMode
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import ignoring
 from node.base.work.steps import mapped
 from node.protocols.connection.login import credentials_of
 from node.protocols.redis.command import Command, wrong_arity
@@ -71,27 +71,12 @@ async def _auth(session: ClientSession, args: Sequence[bytes]) -> Reply:
     if len(args) > 2:
         raise CommandError(SYNTAX)
     user, password = args if len(args) == 2 else (_DEFAULT_USER, args[0])
-    credentials: Credentials | None = None
-    if session.client.login.auth_mode is not AuthMode.DISABLED:
-        credentials = _credentials(user, password)
-    try:
+    is_checked = session.client.login.auth_mode is not AuthMode.DISABLED
+    with suppress(UnicodeDecodeError), ignoring("UNAUTHENTICATED"):
+        credentials = credentials_of(user.decode(), password.decode()) if is_checked else None
         await session.client.log_in(credentials)
-    except RequestRefused as refused:
-        if refused.reason != "UNAUTHENTICATED":
-            raise
-        raise _wrong_password() from None
-    return OK
-
-
-def _credentials(user: bytes, password: bytes) -> BearerToken | Password:
-    try:
-        return credentials_of(user.decode(), password.decode())
-    except UnicodeDecodeError:
-        raise _wrong_password() from None
-
-
-def _wrong_password() -> CommandError:
-    return CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+        return OK
+    raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
 
 
 def _ping(_session: ClientSession, args: Sequence[bytes]) -> Reply:

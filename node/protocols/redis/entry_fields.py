@@ -14,7 +14,6 @@ written `protocol_data`, so a record that contradicts it is read as if it had no
 
 from __future__ import annotations
 
-import codecs
 import json
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -23,7 +22,7 @@ from itertools import chain
 from typing import TypeVar
 
 from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
-from node.base.work.steps import STEP_US, Steps, completed
+from node.base.work.steps import STEP_US, Steps, completed, is_utf8
 from quorumq.v1 import records_pb2 as pb
 
 T = TypeVar("T")
@@ -79,7 +78,7 @@ def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
         if place % 64 == 63:
             yield 100
     body[-1:] = b"}"
-    if (yield from _is_text(body)):
+    if (yield from is_utf8(body, _TEXT_BYTES)):
         record = pb.Record(key=key, value=bytes(body), protocol_data=_JSON)
         yield len(body) // 500
         if len(data := record.SerializeToString()) <= bytes_max:
@@ -178,18 +177,6 @@ def _escaped(text: bytes) -> bytes:
     return _quoted(text.decode("latin-1"))[1:-1].encode("latin-1")
 
 
-def _is_text(data: bytes | bytearray) -> Steps[bool]:
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    try:
-        for at in range(0, len(data), _TEXT_BYTES):
-            if at:
-                yield STEP_US
-            decoder.decode(data[at : at + _TEXT_BYTES], final=at + _TEXT_BYTES >= len(data))
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
 def _template(count: int) -> bytes:
     return b"{" + b'"%b":"%b",' * (count // 2 - 1) + b'"%b":"%b"}'
 
@@ -242,7 +229,7 @@ def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
             record.key, has_key = value, True
             layout.append(_KEY)
         elif len(name) < 256 and len(headers) < _HEADERS_MAX and (text := _header_name(name)):
-            is_text = value.isascii() or (yield from _is_text(value))
+            is_text = value.isascii() or (yield from is_utf8(value, _TEXT_BYTES))
             kind = pb.HEADER_TYPE_STRING if is_text else pb.HEADER_TYPE_BYTES
             headers.add(name=text, value=value, type=kind)
             layout.append(_HEADER)

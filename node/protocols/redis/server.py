@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
-from node.protocols.connection.output import LARGE_OUTPUT_BYTES
 from node.protocols.connection.server import ProtocolServer, ServerParts
 from node.protocols.redis.connection import RedisConnection
 from node.protocols.redis.session import SharedBySessions
@@ -19,9 +18,7 @@ class RedisServer(ProtocolServer):
     """Accepts connections and commands while the node drains, as clients know no other node."""
 
     def __init__(self, node: ServerParts, port: Port) -> None:
-        budget = MemoryBudget(
-            receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=LARGE_OUTPUT_BYTES
-        )
+        budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("redis", node, port, idle_s=UNUSED_S_MAX, budget=budget)
         self._shared = SharedBySessions(COMMANDS, node.wall_ms())
 

@@ -13,7 +13,7 @@ from typing import Protocol
 from node.api.auth.credentials import Credentials
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.redis_streams.entries import EntryWriter
-from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.errors import RequestRefused, ignoring, refused_of
 from node.base.work.steps import mapped
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.login import Login
@@ -179,11 +179,8 @@ class ClientSession:
         name = self.topic_name(key)
         if self.stream(key)[0] == name:
             self._refuse_future_partition(key)
-            try:
+            with ignoring("ALREADY_EXISTS"):
                 await self.keys.create(name, key, self.new_context())
-            except RequestRefused as refused:
-                if refused.reason != "ALREADY_EXISTS":
-                    raise
 
     def _refuse_future_partition(self, key: bytes) -> None:
         """A stream of such a name would hide the partition once that is added."""

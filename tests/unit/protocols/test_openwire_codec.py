@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.base.filters.java_values import JavaShort
+from node.base.work.steps import completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.message import Message, Nested
 from node.protocols.activemq.openwire import commands as c
@@ -84,7 +85,9 @@ JAVA_FRAMES = {
 
 def dispatched(message, tag=5):
     identity = fast.wire_identity(message.message_id, tag)
-    return decode_frame(fast.dispatch_frame(b"\0", message, identity, tag, 0)[4:]).message
+    return decode_frame(
+        completed(fast.dispatch_steps(b"\0", message, identity, tag, 0))[4:]
+    ).message
 
 
 def nested_list(depth):

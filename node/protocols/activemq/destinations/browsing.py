@@ -11,7 +11,7 @@ from node.api.queues.consuming import ReadOnlySource, SourcedMessage
 from node.api.topics.topology import BYTES_LIMIT
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import ignoring
 from node.base.work.runners import WorkPace
 from node.protocols.activemq.destinations.feeds import Feed
 from node.protocols.activemq.destinations.parts import ClientParts
@@ -38,15 +38,10 @@ async def browse(
     parts: ClientParts, request: pb.BrowseRecordsRequest
 ) -> AsyncIterator[pb.BrowsedRecord]:
     """Yields records with their content, however large. Raises RequestRefused."""
-    admin = parts.api.admin
-    while True:
-        page = await parts.patiently(partial(admin.browse_records, request))
+    async for page in parts.pages(parts.api.admin.browse_records, request):
         for found in page.records:
             if found.HasField("record") or await _complete(parts, request.topic, found):
                 yield found
-        if not page.next_page_token:
-            return
-        request.page_token = page.next_page_token
 
 
 async def has_match(parts: ClientParts, queue: NamedQueue, selector: str) -> bool:
@@ -65,14 +60,11 @@ async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> 
         offset=found.offset,
         max_message_bytes=2 * BYTES_LIMIT,
     )
-    try:
+    with ignoring("RECORD_NOT_FOUND"):
         response = await parts.patiently(partial(parts.api.admin.get_record, request))
-    except RequestRefused as refused:
-        if refused.reason != "RECORD_NOT_FOUND":
-            raise
-        return False
-    found.record.CopyFrom(response.record)
-    return True
+        found.record.CopyFrom(response.record)
+        return True
+    return False
 
 
 async def replicated_messages(

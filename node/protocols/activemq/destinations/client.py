@@ -74,12 +74,12 @@ class Client:
         self._subscriptions: dict[Subscription, None] = {}
         self._durables: dict[str, None] = {}  # the names that have a consumer
         self._tags = itertools.count(parts.api.wall_ms() * _TAGS_PER_MS)
-        self._client_id = ""
+        self.client_id = ""
 
     async def claim_client_id(self, client_id: str) -> None:
         """Fails if another connection has the id. One with the same connection id loses it."""
         _check_id(client_id, "a client id", Problem.INVALID_CLIENT_ID)
-        if self._client_id not in ("", client_id):
+        if self.client_id not in ("", client_id):
             raise DestinationError(Problem.ILLEGAL_STATE, "the connection has a client id already")
         hold = partial(self._api.hold, CLIENT_ID_PREFIX + client_id, self._parts.owner)
         with as_errors():
@@ -88,7 +88,7 @@ class Client:
             except QueueLocked:
                 text = f"Client: {client_id} already connected"
                 raise DestinationError(Problem.INVALID_CLIENT_ID, text) from None
-        self._client_id = client_id
+        self.client_id = client_id
 
     # --- sending ---------------------------------------------------------------------------------
 
@@ -176,8 +176,8 @@ class Client:
 
     async def remove_durable(self, name: str, client_id: str = "") -> None:
         """Deletes a durable subscription that has no consumer, by default of this client id."""
-        client_id = client_id or self._client_id
-        if client_id == self._client_id and name in self._durables:
+        client_id = client_id or self.client_id
+        if client_id == self.client_id and name in self._durables:
             raise DestinationError(Problem.ILLEGAL_STATE, "Durable consumer is in use")
         with as_errors():
             stored = await self._parts.patiently(
@@ -200,19 +200,19 @@ class Client:
         for subscription in self._subscriptions:
             yield from subscription.states()
 
-    def _durable(self, options: SubscribeOptions, selector: Selector | None) -> Subscriber | None:
+    def _durable(self, options: SubscribeOptions, selector: Selector | None) -> Subscriber:
         members, name = members_of(options.destination), options.durable_name
         if any(member.kind is not Kind.TOPIC or member.is_advisory for member in members):
             text = "only a topic can have a durable subscriber, and no temporary or advisory one"
             raise DestinationError(Problem.INVALID_DESTINATION, text)
-        if not self._client_id:
+        if not self.client_id:
             text = "a durable subscriber needs a client id"
             raise DestinationError(Problem.INVALID_CLIENT_ID, text)
         _check_id(name, "the name of a durable subscription", Problem.INVALID_DESTINATION)
         if name in self._durables:
-            text = f"Durable consumer is in use for client: {self._client_id} and name: {name}"
+            text = f"Durable consumer is in use for client: {self.client_id} and name: {name}"
             raise DestinationError(Problem.ILLEGAL_STATE, text)
-        queue = durable_queue(self._client_id, name)
+        queue = durable_queue(self.client_id, name)
         return Subscriber(
             name=queue,
             topics=tuple(member.name for member in members),

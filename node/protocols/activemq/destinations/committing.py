@@ -54,16 +54,14 @@ async def _store(
         await sender.progress.wait()
         if not publisher.has_room:
             await publisher.room()
+    api = parts.api.transactions
     if transaction.schedules:
-        session = parts.api.transactions.new_creating_session()
+        session = api.new_creating_session()
         pending = parts.api.schedules.pending(session)
         async with pending.committing(transaction.schedules, parts.patiently):
-            context = parts.new_context()
-            await parts.api.transactions.commit_buffered(
-                publisher, messages, acks, context, session
-            )
+            await api.commit_buffered(publisher, messages, acks, parts.new_context(), session)
     else:
-        await parts.api.transactions.commit_buffered(publisher, messages, acks, parts.new_context())
+        await api.commit_buffered(publisher, messages, acks, parts.new_context())
 
 
 def _failed(refused: RequestRefused) -> DestinationError:

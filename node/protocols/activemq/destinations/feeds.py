@@ -10,6 +10,8 @@ from node.api.queues.consuming import Disposition, SettlingSource, SourcedMessag
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
+from node.protocols.activemq.destinations.options import SubscribeOptions
+from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.records import generated_id, message_of
 from quorumq.v1.records_pb2 import Record
 
@@ -39,6 +41,8 @@ class Attachment(Protocol):
 class FeedSink(Protocol):
     """Describes a subscription to its feeds."""
 
+    options: SubscribeOptions
+
     def room(self) -> int: ...
 
     def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None: ...
@@ -65,19 +69,10 @@ class Feed:
 
     source: SettlingSource
 
-    def __init__(
-        self,
-        sink: FeedSink,
-        origin: FeedOrigin,
-        wall_ms: Callable[[], int],
-        *,
-        priority: int,
-        is_auto_ack: bool,
-        own_prefix: str,
-    ) -> None:
+    def __init__(self, sink: FeedSink, origin: FeedOrigin, parts: ClientParts) -> None:
         self.origin = origin
-        self.priority = priority
-        self.is_auto_ack = is_auto_ack
+        self.priority = sink.options.priority
+        self.is_auto_ack = sink.options.is_auto_ack
         self.room = sink.room
         self.drops_rejected = False
         self.checks_expiry = False  # A queue in memory knows only times to live.
@@ -86,8 +81,10 @@ class Feed:
         self.may_have_more: Callable[[], Awaitable[bool]] | None = None
         self.has_waited = False  # The present pull has waited for a message in transit.
         self._sink = sink
-        self._wall_ms = wall_ms
-        self._own_prefix = own_prefix  # Messages whose ids begin with it are left out.
+        self._wall_ms = parts.api.wall_ms
+        is_no_local = sink.options.is_no_local and origin.destination.is_topic
+        # Messages whose ids begin with this are left out.
+        self._own_prefix = f"{parts.connection_id}:" if is_no_local else ""
         self._consumption: Attachment | None = None
         self._skipped: list[Any] = []
 

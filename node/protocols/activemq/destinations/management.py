@@ -90,8 +90,7 @@ async def _jobs_within(request: Message, parts: ClientParts) -> AsyncIterator[_J
 
 async def _schedules(parts: ClientParts) -> AsyncIterator[_Job]:
     api, request = parts.api.schedules, schedules_pb2.ListSchedulesRequest(with_records=True)
-    while True:
-        page = await parts.patiently(partial(api.list_schedules, request))
+    async for page in parts.pages(api.list_schedules, request):
         for one in page.schedules:
             topic = one.topic.partition("/")[2]
             destination = Destination(
@@ -103,9 +102,6 @@ async def _schedules(parts: ClientParts) -> AsyncIterator[_Job]:
             cancel = partial(api.cancel_schedule, cancellation)
             record = one.record if one.HasField("record") else None
             yield _Job(one.schedule_id, one.next_at_ms, destination, record, cancel)
-        if not page.next_page_token:
-            return
-        request.page_token = page.next_page_token
 
 
 async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIterator[_Job]:
@@ -131,13 +127,9 @@ async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIter
 
 async def _queues_with_delays(parts: ClientParts) -> AsyncIterator[NamedQueue]:
     api, request = parts.api.destinations, ListQueuesRequest(with_counts=True)
-    while True:
-        page = await parts.patiently(partial(parts.api.queues.list_queues, request))
+    async for page in parts.pages(parts.api.queues.list_queues, request):
         for info in page.queues:
             may_have_some = info.delayed_messages or not info.HasField("delayed_messages")
             queue = api.directory.queue(parts.namespace, info.name) if may_have_some else None
             if queue and api.may_consume(queue.topic, queue.subscription, parts.new_context()):
                 yield queue
-        if not page.next_page_token:
-            return
-        request.page_token = page.next_page_token

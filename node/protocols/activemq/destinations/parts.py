@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -51,6 +52,17 @@ class ClientParts:
                 if is_over or not is_passing or refused.reason == "NODE_DRAINING":
                     raise
                 await asyncio.sleep(max(RETRY_S, refused.error.retry_after_ms / 1000))
+
+    async def pages(
+        self, list_page: Callable[[Any, RequestContext], Awaitable[T]], request: Any
+    ) -> AsyncIterator[T]:
+        """Yields each page of a listing. It modifies the request's page token."""
+        while True:
+            page: Any = await self.patiently(partial(list_page, request))
+            yield page
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
 
 
 @contextmanager

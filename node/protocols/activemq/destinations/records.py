@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import hashlib
 import json
 from contextlib import suppress
@@ -21,6 +20,7 @@ from node.base.filters.jms_fields import (
     read_fields,
     write_fields,
 )
+from node.base.work.steps import completed, is_utf8
 from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.message import BodyType, Message, Nested
@@ -38,7 +38,6 @@ _TEMPORARY_PREFIX = "temp-queue://"
 _ID_BYTES_MAX = 200
 _CACHED_BYTES_MAX = 256
 _DETAILS_BYTES_MAX = 512 << 10
-_CHECKED_BYTES = 256 << 10
 
 
 class _Details(NamedTuple):
@@ -190,14 +189,7 @@ def _foreign_body_type(record: Record, properties: dict[str, PropertyValue]) -> 
     content_type = properties.get("content-type")
     is_text = isinstance(content_type, str) and content_type.startswith(_TEXT_TYPES)
     if is_text or record.protocol_data.startswith(WireProtocol.SQS.value):
-        # One wide character would make a whole decoded text four times as large.
-        body, decoder = record.value, codecs.getincrementaldecoder("utf-8")()
-        with suppress(UnicodeDecodeError):
-            for start in range(0, len(body), _CHECKED_BYTES):
-                decoder.decode(
-                    body[start : start + _CHECKED_BYTES], start + _CHECKED_BYTES >= len(body)
-                )
-            return BodyType.TEXT
+        return BodyType.TEXT if completed(is_utf8(record.value)) else BodyType.BYTES
     return BodyType.BYTES
 
 

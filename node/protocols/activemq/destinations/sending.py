@@ -89,10 +89,6 @@ class Sender:
             self._publisher = self._publisher or opened
         return self._publisher
 
-    async def schedule(self, request: CreateScheduleRequest) -> None:
-        """Raises RequestRefused."""
-        await self._parts.patiently(partial(self._parts.api.schedules.create_schedule, request))
-
     def close(self) -> None:
         self._submit()
         if self._publisher is not None:
@@ -170,9 +166,10 @@ class Sender:
     async def _schedule_all(
         self, requests: list[CreateScheduleRequest], done: SendListener
     ) -> None:
+        create = self._parts.api.schedules.create_schedule
         for request in requests:
             try:
-                await self.schedule(request)
+                await self._parts.patiently(partial(create, request))
             except RequestRefused as refused:
                 done(error_of(refused))
             else:

@@ -211,7 +211,7 @@ class FeedAttacher:
                         raise
 
     async def _attach(self, wanted: _FeedTarget, context: RequestContext) -> None:
-        feed, storage = self._feed(_origin(wanted)), wanted.storage
+        feed, storage = Feed(self._subscription, _origin(wanted), self._parts), wanted.storage
         if isinstance(storage, NamedQueue):
             if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
                 await self._api.find_queue(storage.name, context)
@@ -235,10 +235,11 @@ class FeedAttacher:
     async def _attach_temporary(self, member: Destination, temporaries: OwnTemporaries) -> None:
         queue = temporaries.queue(member)
         if member.is_topic:
-            topic = temporaries.topic(member)
+            topic = temporaries.topics[member]
             queue = topic.subscribe(self._parts.owner, self._selector)
             self._subscription.on_stop.append(partial(topic.unsubscribe, queue))
-        feed = self._feed(FeedOrigin(queue.storage_id, member, True, queue=str(member)))
+        origin = FeedOrigin(queue.storage_id, member, True, queue=str(member))
+        feed = Feed(self._subscription, origin, self._parts)
         feed.checks_expiry, feed.drops_rejected = True, not member.is_topic
         consumption = await self._parts.api.consuming.consume(
             queue,
@@ -250,18 +251,6 @@ class FeedAttacher:
         feed.attached(consumption)
         feed.may_have_more = _nothing  # A queue in memory has delivered before `wake` returns.
         self._subscription.add_feed(queue.storage_id, feed)
-
-    def _feed(self, origin: FeedOrigin) -> Feed:
-        options = self._options
-        is_no_local = options.is_no_local and origin.destination.is_topic
-        return Feed(
-            self._subscription,
-            origin,
-            self._parts.api.wall_ms,
-            priority=options.priority,
-            is_auto_ack=options.is_auto_ack,
-            own_prefix=f"{self._parts.connection_id}:" if is_no_local else "",
-        )
 
     async def _may_have_more(self, queue: NamedQueue, feed: Feed) -> bool:
         context = self._parts.new_context()
@@ -282,7 +271,7 @@ class FeedAttacher:
         browsers = []
 
         def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
-            feed = self._feed(origin)
+            feed = Feed(self._subscription, origin, self._parts)
             feed.checks_expiry = True
             browsers.append(browser := Browser(messages, feed))
             feed.attached(browser)
@@ -309,7 +298,7 @@ class FeedAttacher:
         except RequestRefused as refused:
             self._subscription.fail(error_of(refused))
         else:
-            self._subscription.browsed()
+            self._subscription.receiver.browsed()
 
 
 def _origin(wanted: _FeedTarget) -> FeedOrigin:

@@ -65,7 +65,7 @@ class Subscription:
         self.feeds: dict[str, Feed] = {}  # by storage id
         self.on_stop: list[Callable[[], object]] = []
         self.on_close: list[Callable[[], object]] = []
-        self._receiver = receiver
+        self.receiver = receiver
         self._parts = parts
         self._settlements = settlements
         self._transactions = transactions
@@ -208,7 +208,7 @@ class Subscription:
         limit = UNACKNOWLEDGED_MAX
         if self.prefetch is not None and not self.options.is_auto_ack:
             limit = min(limit, self.prefetch)
-        room, wanted = limit - len(self._ledger.outstanding), self._receiver.room()
+        room, wanted = limit - len(self._ledger.outstanding), self.receiver.room()
         if wanted < room:  # This runs for each message, and min() takes longer.
             room = wanted
         return room if room > 0 else 0
@@ -219,7 +219,7 @@ class Subscription:
             self._ledger.outstanding[tag] = delivered
         if self._delivery is not None:
             self._delivery.set()
-        self._receiver.deliver(message, tag, redeliveries)
+        self.receiver.deliver(message, tag, redeliveries)
 
     def feed_ended(self, feed: Feed, why: RequestRefused) -> None:
         self.feeds = {key: one for key, one in self.feeds.items() if one is not feed}
@@ -231,14 +231,11 @@ class Subscription:
             self._start = asyncio.Event()
             await self._start.wait()
 
-    def browsed(self) -> None:
-        self._receiver.browsed()
-
     def fail(self, error: DestinationError) -> None:
         """Stops deliveries. The earlier ones can still be settled."""
         if not self.is_stopped:
             self._stop(_FAILED)
-            self._receiver.ended(error)
+            self.receiver.ended(error)
 
     # --- internals -------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from node.api.auth.permissions import Action, Principal
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi, SendTarget
 from node.api.destinations.directory import DIRECT_SUFFIX, subscriber_of
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
@@ -153,8 +153,5 @@ class SendTargets:
             return
         await self._api.open_queue(self._queue_name(context.namespace, member), context)
         if (subscriber := virtual_subscriber(member)) is not None:
-            try:
+            with ignoring("PERMISSION_DENIED"):  # In that case, its first consumer subscribes.
                 await self._api.open_subscriber(subscriber, context)
-            except RequestRefused as refused:
-                if refused.reason != "PERMISSION_DENIED":  # Its first consumer subscribes then.
-                    raise

@@ -25,7 +25,7 @@ class OwnTemporaries:
     def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
         self._queues: dict[Destination, ExclusiveQueue] = {}
-        self._topics: dict[Destination, TemporaryTopic] = {}
+        self.topics: dict[Destination, TemporaryTopic] = {}
 
     async def create(self, destination: Destination) -> None:
         """Raises DestinationError and RequestRefused."""
@@ -45,12 +45,12 @@ class OwnTemporaries:
             raise _not_own(destination) from None
         if destination.is_topic:
             topic = await parts.api.destinations.open_temporary_topic(queue, parts.new_context())
-            self._topics[destination] = topic
+            self.topics[destination] = topic
         self._queues[destination] = queue
 
     async def delete(self, destination: Destination) -> None:
         """Returns when no node sends to it any more."""
-        self._topics.pop(destination, None)
+        self.topics.pop(destination, None)
         if (queue := self._queues.pop(destination, None)) is not None:
             queue.close()
             await queue.source(0).flush()
@@ -59,11 +59,6 @@ class OwnTemporaries:
         if (queue := self._queues.get(destination)) is None:
             raise _not_own(destination)
         return queue
-
-    def topic(self, destination: Destination) -> TemporaryTopic:
-        if (topic := self._topics.get(destination)) is None:
-            raise _not_own(destination)
-        return topic
 
 
 class TemporaryWatch:

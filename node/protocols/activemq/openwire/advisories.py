@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+from node.base.work.steps import completed
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.destination import ADVISORY_PREFIX, Destination, Kind
 from node.protocols.activemq.destinations.message import BodyType, Message
@@ -16,7 +17,7 @@ from node.protocols.activemq.openwire.addresses import destination_bytes, wire_d
 from node.protocols.activemq.openwire.command_codec import write_nested
 from node.protocols.activemq.openwire.encoding import NULL
 from node.protocols.activemq.openwire.link import Link
-from node.protocols.activemq.openwire.message_codec import dispatch_frame, wire_identity
+from node.protocols.activemq.openwire.message_codec import dispatch_steps, wire_identity
 
 WATCHERS_MAX = 16
 _PRESUMED_MAX = 64
@@ -75,8 +76,8 @@ class TemporaryAdvisories:
         message.is_persistent = False
         name = f"ID:quorumq-advisory-{self._link.since_ms}:0:0:{self._sequence}"
         message_id, change = wire_identity(name, 0), _change_bytes(destination, exists)
-        frame = dispatch_frame(self._consumer, message, message_id, 0, 0, structure=change)
-        self._link.output.send(frame)
+        steps = dispatch_steps(self._consumer, message, message_id, 0, 0, structure=change)
+        self._link.output.send(completed(steps))
 
 
 @lru_cache(maxsize=16)

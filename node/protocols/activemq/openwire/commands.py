@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, dataclass_transform
 
 Byte = Annotated[int, "byte"]
 Long = Annotated[int, "long"]
@@ -50,28 +50,31 @@ class Throwable:
     message: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass_transform(frozen_default=True)
+@dataclass(frozen=True)
 class Structure:
+    """Makes each subclass a frozen dataclass."""
+
     TYPE: ClassVar[int]
+
+    def __init_subclass__(cls, *, kw_only: bool = False) -> None:
+        dataclass(frozen=True, kw_only=kw_only)(cls)
 
 
 # --- identifiers
 
 
-@dataclass(frozen=True, slots=True)
 class ConnectionId(Structure):
     TYPE = 120
     value: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class SessionId(Structure):
     TYPE = 121
     connection: str | None = None
     value: Long = 0
 
 
-@dataclass(frozen=True, slots=True)
 class ConsumerId(Structure):
     TYPE = 122
     connection: str | None = None
@@ -79,7 +82,6 @@ class ConsumerId(Structure):
     value: Long = 0
 
 
-@dataclass(frozen=True, slots=True)
 class ProducerId(Structure):
     TYPE = 123
     connection: str | None = None
@@ -87,13 +89,11 @@ class ProducerId(Structure):
     session: Long = 0
 
 
-@dataclass(frozen=True, slots=True)
 class BrokerId(Structure):
     TYPE = 124
     value: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class MessageId(Structure):
     """The client compares the producer and the sequence, and shows `text` if there is one."""
 
@@ -104,19 +104,16 @@ class MessageId(Structure):
     broker_sequence: Long = 0
 
 
-@dataclass(frozen=True, slots=True)
 class TransactionId(Structure):
     pass
 
 
-@dataclass(frozen=True, slots=True)
 class LocalTransactionId(TransactionId):
     TYPE = 111
     value: Long = 0
     connection: ConnectionId | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class XaTransactionId(TransactionId):
     TYPE = 112
     format: int = 0
@@ -124,32 +121,26 @@ class XaTransactionId(TransactionId):
     branch: bytes | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class WireDestination(Structure):
     name: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class WireQueue(WireDestination):
     TYPE = 100
 
 
-@dataclass(frozen=True, slots=True)
 class WireTopic(WireDestination):
     TYPE = 101
 
 
-@dataclass(frozen=True, slots=True)
 class WireTempQueue(WireDestination):
     TYPE = 102
 
 
-@dataclass(frozen=True, slots=True)
 class WireTempTopic(WireDestination):
     TYPE = 103
 
 
-@dataclass(frozen=True, slots=True)
 class NetworkBridgeFilter(Structure):
     TYPE = 91
     broker: BrokerId | None = None
@@ -160,7 +151,6 @@ class NetworkBridgeFilter(Structure):
 # --- connections
 
 
-@dataclass(frozen=True, slots=True)
 class WireFormatInfo(Structure):
     TYPE = 1
     magic: Magic = MAGIC
@@ -168,13 +158,11 @@ class WireFormatInfo(Structure):
     options: bytes | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WireCommand(Structure):
+class WireCommand(Structure, kw_only=True):
     command_id: int = 0
     wants_response: bool = False
 
 
-@dataclass(frozen=True, slots=True)
 class BrokerInfo(WireCommand):
     TYPE = 2
     broker: BrokerId | None = None
@@ -191,7 +179,6 @@ class BrokerInfo(WireCommand):
     network_properties: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class OpenConnection(WireCommand):
     """Is called ConnectionInfo in ActiveMQ."""
 
@@ -209,41 +196,34 @@ class OpenConnection(WireCommand):
     client_ip: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class SessionInfo(WireCommand):
     TYPE = 4
     session: SessionId | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class KeepAliveInfo(WireCommand):
     TYPE = 10
 
 
-@dataclass(frozen=True, slots=True)
 class ShutdownInfo(WireCommand):
     TYPE = 11
 
 
-@dataclass(frozen=True, slots=True)
 class RemoveInfo(WireCommand):
     TYPE = 12
     target: ConnectionId | SessionId | ConsumerId | ProducerId | None = None
     last_delivered: Long = DELIVERED_UNKNOWN
 
 
-@dataclass(frozen=True, slots=True)
 class ControlCommand(WireCommand):
     TYPE = 14
     command: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class FlushCommand(WireCommand):
     TYPE = 15
 
 
-@dataclass(frozen=True, slots=True)
 class AsyncError(WireCommand):
     """Is called ConnectionError in ActiveMQ. It reaches the client's ExceptionListener."""
 
@@ -252,7 +232,6 @@ class AsyncError(WireCommand):
     connection: ConnectionId | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class ConnectionControl(WireCommand):
     TYPE = 18
     close: bool = False
@@ -266,13 +245,11 @@ class ConnectionControl(WireCommand):
     token: bytes | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class Response(WireCommand):
     TYPE = 30
     correlation_id: int = 0
 
 
-@dataclass(frozen=True, slots=True)
 class ExceptionResponse(Response):
     TYPE = 31
     exception: Throwable | None = None
@@ -281,7 +258,6 @@ class ExceptionResponse(Response):
 # --- destinations and transactions
 
 
-@dataclass(frozen=True, slots=True)
 class DestinationInfo(WireCommand):
     TYPE = 8
     connection: ConnectionId | None = None
@@ -291,7 +267,6 @@ class DestinationInfo(WireCommand):
     broker_path: tuple[BrokerId, ...] | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class RemoveSubscriptionInfo(WireCommand):
     TYPE = 9
     connection: ConnectionId | None = None
@@ -299,7 +274,6 @@ class RemoveSubscriptionInfo(WireCommand):
     client_id: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class TransactionCommand(WireCommand):
     """Is called TransactionInfo in ActiveMQ."""
 
@@ -312,7 +286,6 @@ class TransactionCommand(WireCommand):
 # --- producing
 
 
-@dataclass(frozen=True, slots=True)
 class ProducerInfo(WireCommand):
     TYPE = 6
     producer: ProducerId | None = None
@@ -322,14 +295,12 @@ class ProducerInfo(WireCommand):
     window_bytes: int = 0
 
 
-@dataclass(frozen=True, slots=True)
 class ProducerAck(WireCommand):
     TYPE = 19
     producer: ProducerId | None = None
     size: int = 0
 
 
-@dataclass(frozen=True, slots=True)
 class WireMessage(WireCommand):
     """Has no body itself. `message_codec` reads and writes the same layout by hand."""
 
@@ -366,32 +337,26 @@ class WireMessage(WireCommand):
     is_first_of_group: bool = False
 
 
-@dataclass(frozen=True, slots=True)
 class BytesMessage(WireMessage):
     TYPE = 24
 
 
-@dataclass(frozen=True, slots=True)
 class MapMessage(WireMessage):
     TYPE = 25
 
 
-@dataclass(frozen=True, slots=True)
 class ObjectMessage(WireMessage):
     TYPE = 26
 
 
-@dataclass(frozen=True, slots=True)
 class StreamMessage(WireMessage):
     TYPE = 27
 
 
-@dataclass(frozen=True, slots=True)
 class TextMessage(WireMessage):
     TYPE = 28
 
 
-@dataclass(frozen=True, slots=True)
 class BlobMessage(WireMessage):
     TYPE = 29
     url: str | None = None
@@ -402,7 +367,6 @@ class BlobMessage(WireMessage):
 # --- consuming
 
 
-@dataclass(frozen=True, slots=True)
 class OpenConsumer(WireCommand):
     """Is called ConsumerInfo in ActiveMQ."""
 
@@ -428,7 +392,6 @@ class OpenConsumer(WireCommand):
     network_path: tuple[ConsumerId, ...] | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class ConsumerControl(WireCommand):
     TYPE = 17
     destination: WireDestination | None = None
@@ -440,7 +403,6 @@ class ConsumerControl(WireCommand):
     stop: bool = False
 
 
-@dataclass(frozen=True, slots=True)
 class MessagePull(WireCommand):
     """A timeout of 0 waits without limit, and one of -1 does not wait."""
 
@@ -452,7 +414,6 @@ class MessagePull(WireCommand):
     message_id: MessageId | None = None
 
 
-@dataclass(frozen=True, slots=True)
 class MessageDispatch(WireCommand):
     """Ends a pull or a browse if it has no message."""
 
@@ -463,7 +424,6 @@ class MessageDispatch(WireCommand):
     redeliveries: int = 0
 
 
-@dataclass(frozen=True, slots=True)
 class MessageAck(WireCommand):
     TYPE = 22
     destination: WireDestination | None = None

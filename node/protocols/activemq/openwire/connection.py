@@ -10,12 +10,10 @@ received are still executed.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
-from cluster.tasks import TaskGroup
 from node.api.admin.connections.calls import ConsumerState, client_text
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.service import Destinations
@@ -45,8 +43,6 @@ from node.protocols.connection.login import credentials_of
 from node.protocols.connection.server import ProtocolServer
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
-logger = logging.getLogger(__name__)
-
 # An application may create a connection long before it uses it, and the client logs in only then.
 LOGIN_S_MAX = 3_600.0
 NEGOTIATION_S_MAX = 10.0
@@ -66,9 +62,12 @@ _ACK = c.MessageAck.TYPE
 class OpenWireConnection(ClientConnection):
     """Implements `Link`."""
 
+    closing_log_format = "closing the OpenWire client at %s: %r"
+
     def __init__(self, server: ProtocolServer, destinations: Destinations) -> None:
         self._input = FrameInput(self._take_frame, self._refuse_large)
         super().__init__(server, self._input, "OpenWireConnect")
+        self.tasks = server.tasks
         self.work = server.node.api.work
         self._destinations = destinations
         self._requests = server.counted.requests
@@ -226,10 +225,6 @@ class OpenWireConnection(ClientConnection):
     # --- what the parts use
 
     @property
-    def tasks(self) -> TaskGroup:
-        return self.server.tasks
-
-    @property
     def _fails_over(self) -> bool:
         return self._conversation is not None and self._conversation.peer.fails_over
 
@@ -310,10 +305,6 @@ class OpenWireConnection(ClientConnection):
             for state in self._conversation.client.consumers():
                 state.prefetch = windows.get(state.name)
                 yield state
-
-    def log_closing(self, why: str) -> None:
-        level = self.server.log_level()
-        logger.log(level, "closing the OpenWire client at %s: %r", self.peer[0], why)
 
     # --- closing
 

@@ -20,7 +20,6 @@ from node.protocols.activemq.openwire.advisories import (
 from node.protocols.activemq.openwire.consumer import WireConsumer
 from node.protocols.activemq.openwire.errors import (
     JavaException,
-    JmsError,
     MalformedFrame,
     illegal_state,
     over_limit,
@@ -222,7 +221,8 @@ class Consuming:
             self._link.answer(asked)
         elif asked is not None:
             if not is_complete:
-                raise _unmatched()
+                text = "unmatched acknowledgement: the consumer no longer holds the message"
+                raise illegal_state(text)
             self._link.run_beside(asked, self._flush)
 
     async def _flush(self) -> None:
@@ -235,7 +235,3 @@ def _key_of(consumer: c.ConsumerId | None) -> _Key:
     if consumer is None:
         raise illegal_state("the command names no consumer")
     return consumer.session, consumer.value
-
-
-def _unmatched() -> JmsError:
-    return illegal_state("unmatched acknowledgement: the consumer no longer holds the message")

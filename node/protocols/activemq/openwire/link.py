@@ -35,12 +35,10 @@ class Link(Protocol):
     since_ms: int
     work: PacedWork
     intake: Intake
+    tasks: TaskGroup
 
     @property
     def is_writable(self) -> bool: ...
-
-    @property
-    def tasks(self) -> TaskGroup: ...
 
     def answer(self, asked: Asked, error: JmsError | None = None) -> None:
         """Responds. The error of a command that wants no response goes to the ExceptionListener."""

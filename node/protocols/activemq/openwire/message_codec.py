@@ -12,7 +12,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Generic, NamedTuple, TypeVar
 
-from node.base.work.steps import Steps, completed
+from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.openwire import commands as c
@@ -185,19 +185,6 @@ def _long_of(text: str) -> int | None:
     number = int(text)
     is_canonical = text.isascii() and (text[0] != "0" or text == "0")
     return number if is_canonical and number <= _LONG_MAX else None
-
-
-def dispatch_frame(
-    consumer: bytes,
-    message: Message,
-    message_id: tuple[bytes, bytes],
-    tag: int,
-    redeliveries: int,
-    structure: bytes = NULL,
-) -> bytes:
-    """Encodes a small message at once."""
-    steps = dispatch_steps(consumer, message, message_id, tag, redeliveries, structure=structure)
-    return completed(steps)
 
 
 def dispatch_steps(

@@ -6,7 +6,6 @@ from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.openwire.connection import LOGIN_S_MAX, OpenWireConnection
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
-from node.protocols.connection.output import LARGE_OUTPUT_BYTES
 from node.protocols.connection.server import ProtocolServer, ServerParts
 
 RECEIVING_BYTES_MAX = 128 << 20
@@ -17,9 +16,7 @@ class OpenWireServer(ProtocolServer):
     """To the listener, a connection is idle until it has logged in."""
 
     def __init__(self, node: ServerParts, port: Port) -> None:
-        budget = MemoryBudget(
-            receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=LARGE_OUTPUT_BYTES
-        )
+        budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("openwire", node, port, idle_s=LOGIN_S_MAX, budget=budget)
         self.destinations = Destinations(node, self.tasks)
 

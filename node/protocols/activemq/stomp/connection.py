@@ -8,7 +8,6 @@ frames that were started are answered, the session closes, and then the socket d
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Iterator
 from enum import Enum, auto
 from functools import partial
@@ -37,8 +36,6 @@ from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
-logger = logging.getLogger(__name__)
-
 LOGIN_S_MAX = 10.0
 # A client may send for a while without reading. Its frames wait once this much output is unread.
 UNREAD_BYTES_MAX = 1 << 20
@@ -50,7 +47,6 @@ _QUIET_S = 0.05
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a frame that waits, to notice a disconnect.
 _TRANSPORT_BYTES_HIGH = 16 << 10
 _STEPS_PER_TURN = 512
-_HEADERS_PER_STEP = 8
 _HEADERS_PER_STEP, _SEARCHED_PER_STEP = 8, 512
 SHUTDOWN = "the node is shutting down"
 
@@ -64,6 +60,8 @@ class _Phase(Enum):
 
 class StompConnection(ClientConnection):
     """Serves STOMP over TCP. A subclass can put a layer between the frames and the socket."""
+
+    closing_log_format = "closing the STOMP connection of %s: %a"
 
     def __init__(self, server: ProtocolServer, destinations: Destinations) -> None:
         self._frames = FrameParser()
@@ -153,10 +151,6 @@ class StompConnection(ClientConnection):
 
     def consumers(self) -> Iterator[ConsumerState]:
         return iter(()) if self._session is None else self._session.client.consumers()
-
-    def log_closing(self, why: str) -> None:
-        level = self.server.log_level()
-        logger.log(level, "closing the STOMP connection of %s: %a", self.peer[0], why)
 
     # --- the connection layer
 
@@ -309,7 +303,7 @@ class StompConnection(ClientConnection):
             )
             self._session = Session(self, client, connection_id, node.wall_ms)
             if client_id:
-                await self._session.claim_client_id(client_id)
+                await client.claim_client_id(client_id)
         except RequestRefused as refused:
             raise FatalError(f"the login was refused: {error_of(refused).text}") from None
         except DestinationError as error:

@@ -32,7 +32,7 @@ class FrameParser:
         self._buffer = bytearray()
         self._scanned = 0  # What is being looked for does not begin before this position.
         self._frame: Frame | None = None  # Its head has left the buffer.
-        self._length: int | None = None
+        self.body_length: int | None = None  # This is set if that frame has announced it.
 
     @property
     def size(self) -> int:
@@ -42,17 +42,12 @@ class FrameParser:
     def has_partial_body(self) -> bool:
         return self._frame is not None
 
-    @property
-    def body_length(self) -> int | None:
-        """Returns the length of the incomplete body, if its frame has announced it."""
-        return self._length
-
     def feed(self, data: bytes) -> None:
         self._buffer += data
 
     def clear(self) -> None:
         self._buffer = bytearray()
-        self._scanned, self._frame, self._length = 0, None, None
+        self._scanned, self._frame, self.body_length = 0, None, None
 
     def next_frame(self) -> Frame | None:
         """Returns None if the next frame is incomplete.
@@ -61,7 +56,7 @@ class FrameParser:
         """
         if (frame := self._frame or self._take_head()) is None:
             return None
-        buffer, end = self._buffer, self._length
+        buffer, end = self._buffer, self.body_length
         if end is None:
             limit = self._body_bytes_max()
             if (end := buffer.find(0, self._scanned, limit + 1)) < 0:
@@ -76,7 +71,7 @@ class FrameParser:
         frame.body = bytes(buffer[:end] if end < HEAD_BYTES_MAX else memoryview(buffer)[:end])
         frame.size += end + 1
         del buffer[: end + 1]
-        self._scanned, self._frame, self._length = 0, None, None
+        self._scanned, self._frame, self.body_length = 0, None, None
         return frame
 
     def _body_bytes_max(self) -> int:
@@ -100,7 +95,7 @@ class FrameParser:
         del buffer[:end]
         # Some clients copy the headers of a message, and with them its length, into an ACK.
         if frame.command == "SEND" and (text := frame.headers.get("content-length")) is not None:
-            self._length = self._parse_length(text)
+            self.body_length = self._parse_length(text)
         self._scanned, self._frame = 0, frame
         return frame
 

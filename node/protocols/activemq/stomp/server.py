@@ -8,7 +8,6 @@ from node.protocols.activemq.stomp.origins import OriginPolicy
 from node.protocols.activemq.stomp.websocket_connection import StompWebSocketConnection
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
-from node.protocols.connection.output import LARGE_OUTPUT_BYTES
 from node.protocols.connection.server import ProtocolServer, ServerParts
 
 RECEIVING_BYTES_MAX = 128 << 20
@@ -19,9 +18,7 @@ class StompServer(ProtocolServer):
     """Serves STOMP over TCP. To the listener, a connection is idle until it has logged in."""
 
     def __init__(self, node: ServerParts, port: Port, name: str = "stomp") -> None:
-        budget = MemoryBudget(
-            receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=LARGE_OUTPUT_BYTES
-        )
+        budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__(name, node, port, idle_s=LOGIN_S_MAX, budget=budget)
         self.destinations = Destinations(node, self.tasks)
 

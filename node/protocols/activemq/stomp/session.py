@@ -40,7 +40,6 @@ class Session:
         wall_ms: Callable[[], int],
     ) -> None:
         self.client = client
-        self.client_id = ""
         # Before 1.2, an ACK has to be searched for. This bounds how many items that has examined.
         self.searched = 0
         self._connection = connection
@@ -54,10 +53,6 @@ class Session:
     @property
     def held_messages(self) -> int:
         return sum(one.subscription.unacknowledged for one in self._consumers.values())
-
-    async def claim_client_id(self, client_id: str) -> None:
-        await self.client.claim_client_id(client_id)
-        self.client_id = client_id
 
     def execute(self, frame: Frame, answer: Answer) -> Blocking:
         """Finishes the answer, now or later, unless it raises StompError or DestinationError."""
@@ -113,7 +108,7 @@ class Session:
         text = frame.require("destination")
         await names.create(self.client, names.missing_temporaries(text))
         options = options_of(frame, names.parse(text), version)
-        if not self.client_id:  # Nobody could resume a durable subscription, or remove it.
+        if not self.client.client_id:  # Nobody could resume a durable subscription, or remove it.
             options = replace(options, durable_name="")
         consumer = Consumer(self._connection, names, next(self._consumer_numbers), frame, options)
         consumer.subscription = await self.client.subscribe(options, consumer)
@@ -131,7 +126,7 @@ class Session:
         durable = durable_name(frame)
         named = [one for one in self._consumers.values() if durable and one.durable_name == durable]
         # Without a client id nothing is durable, but in 1.0 the name may be that of another client.
-        if durable and not self.client_id and (named or not is_1_0):
+        if durable and not self.client.client_id and (named or not is_1_0):
             for consumer in named:
                 self._consumers.pop(consumer.number).close()
         elif durable:

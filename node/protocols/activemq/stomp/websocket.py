@@ -6,7 +6,6 @@ may hold several frames. Each frame that the node sends is one message.
 
 from __future__ import annotations
 
-import codecs
 from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
@@ -17,7 +16,7 @@ from wsproto.frame_protocol import CloseReason, Opcode
 from wsproto.handshake import H11Handshake
 from wsproto.utilities import RemoteProtocolError
 
-from node.base.work.steps import Steps
+from node.base.work.steps import Steps, is_utf8
 from node.protocols.activemq.stomp.frames import quoted
 from node.protocols.activemq.stomp.origins import OriginPolicy
 from node.protocols.activemq.stomp.parser import FrameParser
@@ -26,7 +25,6 @@ REQUEST_BYTES_MAX = 32 << 10
 SUBPROTOCOLS = ("v12.stomp", "v11.stomp", "v10.stomp", "stomp")  # The first is preferred.
 # Input is decoded in pieces, because a read can hold tens of thousands of empty messages.
 _PIECE_BYTES = 4 << 10
-_CHECKED_BYTES, _CHECKING_US = 256 << 10, 1_000
 _FINAL = 0x80
 
 
@@ -87,7 +85,7 @@ class WebSocket:
         """Returns a text message, as ActiveMQ sends, or a binary one if the frame is not UTF-8."""
         if self._socket is None:
             return b""
-        is_text = frame.isascii() or (yield from _is_utf8(frame))
+        is_text = frame.isascii() or (yield from is_utf8(frame))
         # The library would decode and copy the frame several times.
         first, size = _FINAL | (Opcode.TEXT if is_text else Opcode.BINARY), len(frame)
         if size < 126:
@@ -162,16 +160,3 @@ class WebSocket:
         )
         self._send(head.encode() + body)
         return WebSocketClosed(why)
-
-
-def _is_utf8(frame: bytes) -> Steps[bool]:
-    """A frame ends with ASCII, so no character can be incomplete at its end."""
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    for start in range(0, len(frame), _CHECKED_BYTES):
-        if start:
-            yield _CHECKING_US
-        try:
-            decoder.decode(frame[start : start + _CHECKED_BYTES])
-        except UnicodeDecodeError:
-            return False
-    return True

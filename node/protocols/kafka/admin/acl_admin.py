@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 from kafka.protocol.admin import acl as wire
 
 from node.api.admin.security import ENTRIES_MAX, AclRule, acl_entry
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import slices
 from node.protocols.kafka.admin.acl_bindings import Binding, BindingFilter, binding_of, rule_of
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaRefused
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.security_errors import FAILURES, SUCCESS, Outcome, failure
 from quorumq.v1 import security_pb2 as pb
 
@@ -24,9 +25,6 @@ _FilterResult = wire.DeleteAclsResponse.DeleteAclsFilterResult
 
 class AclRequests(KafkaModule):
     """Shows the cluster's ACL entries as bindings, whichever protocol has made them."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._security = parts.api.security
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.DescribeAclsRequest, 1, 3, self._describe)
@@ -67,7 +65,7 @@ class AclRequests(KafkaModule):
                 outcomes[number] = failure(call, why)
             await call.pace()
         for principal, rules in by_principal.items():
-            for numbers in _pages(list(rules)):
+            for numbers in slices(list(rules), ENTRIES_MAX):
                 grant = pb.GrantAccessRequest(entries=[acl_entry(rules[n]) for n in numbers])
                 try:
                     await self._security.for_new_user(
@@ -95,7 +93,7 @@ class AclRequests(KafkaModule):
             try:
                 matching = list(filter(_filter(asked).matches, bindings))
                 rules = [rule for one in matching for rule in bindings[one]]
-                for page in _pages(rules):
+                for page in slices(rules, ENTRIES_MAX):
                     revoke = pb.RevokeAccessRequest(entries=map(acl_entry, page))
                     await self._security.revoke_access(revoke, call.context)
             except FAILURES as why:
@@ -144,7 +142,3 @@ def _filter(asked: Any) -> BindingFilter:
     )
     wanted.check()
     return wanted
-
-
-def _pages(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
-    return (items[at : at + ENTRIES_MAX] for at in range(0, len(items), ENTRIES_MAX))

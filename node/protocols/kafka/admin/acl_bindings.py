@@ -18,7 +18,7 @@ from node.api.auth.permissions import Action
 from node.api.context import DEFAULT_NAMESPACE
 from node.api.names import escape, unescape
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.protocols.kafka.errors import invalid_request
 from node.protocols.kafka.names import kafka_name, topic_name
 
 ANY = 1  # In a filter, this matches every resource type, pattern type, operation or permission.
@@ -109,7 +109,7 @@ class BindingFilter(NamedTuple):
         """Raises KafkaRefused, so that a mistake does not look like the absence of bindings."""
         numbers = self.resource_type, self.pattern_type, self.operation, self.permission_type
         if min(numbers) < ANY or self.pattern_type > PREFIXED or self.permission_type > ALLOW:
-            raise _invalid("the filter has an unknown element")
+            raise invalid_request("the filter has an unknown element")
 
     def matches(self, binding: Binding) -> bool:
         return (
@@ -133,28 +133,30 @@ class BindingFilter(NamedTuple):
 def rule_of(binding: Binding) -> AclRule:
     """Returns the rule that reads back as this binding. Raises KafkaRefused if there is none."""
     if binding.permission_type != ALLOW:
-        raise _invalid("only ALLOW is supported; quorumq denies whatever no ACL allows")
+        raise invalid_request("only ALLOW is supported; quorumq denies whatever no ACL allows")
     if binding.host != WILDCARD:
-        raise _invalid("an ACL cannot be limited to a host; the host must be *")
+        raise invalid_request("an ACL cannot be limited to a host; the host must be *")
     if binding.pattern_type not in (LITERAL, PREFIXED) or not binding.resource_name:
-        raise _invalid("an ACL needs a resource name, and the pattern type LITERAL or PREFIXED")
-    if (actions := _ACTIONS.get(binding.resource_type)) is None:
-        raise _invalid("only topics, groups, transactional ids and the cluster have ACLs")
-    if binding.operation not in actions:
-        kind, names = (
-            Resource(binding.resource_type).name.lower().replace("_", " "),
-            [one.name for one in actions],
+        raise invalid_request(
+            "an ACL needs a resource name, and the pattern type LITERAL or PREFIXED"
         )
-        raise _invalid(f"the operations that a {kind} ACL can allow are {', '.join(names)}")
+    if (actions := _ACTIONS.get(binding.resource_type)) is None:
+        raise invalid_request("only topics, groups, transactional ids and the cluster have ACLs")
+    if binding.operation not in actions:
+        kind = Resource(binding.resource_type).name.lower().replace("_", " ")
+        names = ", ".join(one.name for one in actions)
+        raise invalid_request(f"the operations that a {kind} ACL can allow are {names}")
     try:
         action = actions[Operation(binding.operation)]
         principal, topic = _principal(binding.principal), _pattern(binding)
         rule = AclRule(principal=principal, action=action, topic=topic, subscription="")
         acl_rules([acl_entry(rule)])
     except RequestRefused as refused:
-        raise _invalid(refused.error.message) from refused
+        raise invalid_request(refused.error.message) from refused
     if binding_of(rule) != binding:
-        raise _invalid(f"{binding.resource_name[:250]!r} cannot be stored as this kind of resource")
+        raise invalid_request(
+            f"{binding.resource_name[:250]!r} cannot be stored as this kind of resource"
+        )
     return rule
 
 
@@ -188,7 +190,7 @@ def _principal(principal: str) -> str:
     if kind == "Group":
         return f"group:{name}"
     if kind != "User" or name == WILDCARD or name.startswith("group:"):
-        raise _invalid(
+        raise invalid_request(
             "a principal is User:NAME, User:oidc:SUBJECT or Group:NAME, without wildcards"
         )
     return name
@@ -214,7 +216,3 @@ def _kafka_prefix(full_prefix: str) -> str:
         with suppress(RequestRefused):
             prefix = unescape(prefix + _ESCAPED_SUFFIX) or prefix
     return prefix if prefix and namespace == DEFAULT_NAMESPACE else f"{namespace}/{prefix}"
-
-
-def _invalid(message: str) -> KafkaRefused:
-    return KafkaRefused(KafkaCode.INVALID_REQUEST, message)

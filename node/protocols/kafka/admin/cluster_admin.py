@@ -7,21 +7,16 @@ from typing import Any
 
 from kafka.protocol import admin as wire
 
-from node.protocols.kafka.authorized_operations import cluster_operations
+from node.protocols.kafka.authorized_operations import allowed_operations
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 
 _BROKER_ENDPOINTS = 1
 
 
 class ClusterRequests(KafkaModule):
     """Describes the nodes."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._topology = parts.api.admin.topology
-        self._security = parts.api.security
-        self._brokers = parts.brokers
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.DescribeClusterRequest, 0, 2, self._describe_cluster)
@@ -49,5 +44,5 @@ class ClusterRequests(KafkaModule):
             ],
         )
         if request.include_cluster_authorized_operations:
-            described.authorized_operations = await cluster_operations(self._security, call)
+            described.authorized_operations = await allowed_operations(self._security, call, None)
         return described

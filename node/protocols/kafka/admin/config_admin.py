@@ -22,7 +22,7 @@ from node.protocols.kafka.admin.config_types import (
 from node.protocols.kafka.admin.topic_configs import TopicConfigs
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import cluster_failure, find_topic, find_topics, outcomes
 from node.v1 import definitions_pb2 as own
 
@@ -37,12 +37,6 @@ _Changes = Callable[[list[Any], TopicConfigs | None], dict[str, str | None]]
 
 class ConfigRequests(KafkaModule):
     """Shows the configs of topics and brokers, and changes those of topics."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._definitions = parts.api.admin.definitions
-        self._topology = parts.api.admin.topology
-        self._config = parts.config
-        self._broker_name = str(parts.config.node_id)
 
     def routes(self) -> Iterable[KafkaRoute]:
         replace = partial(self._alter_configs, wire.AlterConfigsResponse, _replacements)
@@ -86,8 +80,9 @@ class ConfigRequests(KafkaModule):
         }
 
     def _check_broker(self, asked: Any) -> None:
-        if asked.resource_type != _BROKER or asked.resource_name not in ("", self._broker_name):
-            text = f"only topics and broker {self._broker_name} have configs here"
+        own_name = str(self._config.node_id)
+        if asked.resource_type != _BROKER or asked.resource_name not in ("", own_name):
+            text = f"only topics and broker {own_name} have configs here"
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
 
     async def _alter_configs(

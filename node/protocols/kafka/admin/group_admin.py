@@ -21,7 +21,7 @@ from node.protocols.kafka.admin.acl_bindings import Operation
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 
 _GROUP_TYPE = "classic"
 _OPERATIONS = {
@@ -34,15 +34,10 @@ _OPERATIONS = {
 class KafkaGroupAdmin(KafkaModule):
     """Translates the requests of administrative tools. A repeated name is answered once."""
 
-    def __init__(self, parts: KafkaParts) -> None:
-        self._groups = parts.api.groups
-
     def routes(self) -> Iterable[KafkaRoute]:
-        return (
-            KafkaRoute(ListGroupsRequest, 0, 5, self._list),
-            KafkaRoute(DescribeGroupsRequest, 0, 6, self._describe, cancels_on_close=True),
-            KafkaRoute(DeleteGroupsRequest, 0, 2, self._delete),
-        )
+        yield KafkaRoute(ListGroupsRequest, 0, 5, self._list)
+        yield KafkaRoute(DescribeGroupsRequest, 0, 6, self._describe, cancels_on_close=True)
+        yield KafkaRoute(DeleteGroupsRequest, 0, 2, self._delete)
 
     async def _list(self, call: KafkaCall, request: Any) -> Any:
         try:

@@ -9,10 +9,11 @@ from kafka.protocol import admin as wire
 
 from node.api.topics.topology import Topic
 from node.base.rpc.errors import RequestRefused
+from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.names import kafka_name
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import cluster_failure, find_topics
 
 _Directory = wire.DescribeLogDirsResponse.DescribeLogDirsResult
@@ -23,11 +24,9 @@ _MovedTopic = wire.AlterReplicaLogDirsResponse.AlterReplicaLogDirTopicResult
 class LogDirRequests(KafkaModule):
     """Reports the replicas of this node."""
 
-    def __init__(self, parts: KafkaParts) -> None:
-        self._topology = parts.api.admin.topology
-        self._definitions = parts.api.admin.definitions
-        self._node_id = parts.config.node_id
-        self._path = str(parts.config.data_dir.absolute()).encode(errors="replace").decode()
+    def __init__(self, server: ProtocolServer) -> None:
+        super().__init__(server)
+        self._path = str(self._config.data_dir.absolute()).encode(errors="replace").decode()
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.DescribeLogDirsRequest, 1, 5, self._describe_log_dirs)
@@ -58,7 +57,7 @@ class LogDirRequests(KafkaModule):
             topics=rows,
             total_bytes=storage.total_bytes,
             usable_bytes=storage.free_bytes,
-            is_cordoned=not self._topology.takes_replicas(self._node_id),
+            is_cordoned=not self._topology.takes_replicas(self._config.node_id),
         )
         return wire.DescribeLogDirsResponse(results=[directory])
 
@@ -90,4 +89,6 @@ class LogDirRequests(KafkaModule):
 
     def _partitions_here(self, topic: Topic | RequestRefused) -> set[int]:
         places = self._topology.places(topic) if isinstance(topic, Topic) else []
-        return {index for index, place in enumerate(places) if self._node_id in place.replicas}
+        return {
+            index for index, place in enumerate(places) if self._config.node_id in place.replicas
+        }

@@ -13,7 +13,7 @@ from node.base.rpc.fan_out import ask_each
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.replica_counts import even_refusal
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import (
     cluster_failure,
     find_topics,
@@ -35,11 +35,6 @@ _Fields = dict[str, Any]
 
 class PlacementRequests(KafkaModule):
     """Moves replicas and leaderships between nodes."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._admin = parts.api.admin
-        self._topology = parts.api.admin.topology
-        self._definitions = parts.api.admin.definitions
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.AlterPartitionReassignmentsRequest, 0, 1, self._alter_reassignments)
@@ -147,10 +142,7 @@ class PlacementRequests(KafkaModule):
     async def _elect_leaders(self, call: KafkaCall, request: Any) -> Any:
         limit_admin_time(call, request.timeout_ms)
         kind = request.election_type if call.version else _PREFERRED
-        asked: dict[str, dict[int, None]] = {}
-        for one in request.topic_partitions or ():
-            asked.setdefault(one.topic, {}).update(dict.fromkeys(one.partitions))
-            await call.pace()
+        asked = await call.merged((t.topic, t.partitions) for t in request.topic_partitions or ())
         topics: Mapping[str, Topic | RequestRefused]
         try:
             await self._definitions.require_cluster_admin("TransferLeader", call.context)
@@ -207,7 +199,7 @@ class PlacementRequests(KafkaModule):
             topic=topic.name, partition=index, to_node_id=preferred[0]
         )
         try:
-            await self._admin.transfer_leader(request, call.context)
+            await self._api.admin.transfer_leader(request, call.context)
         except RequestRefused as refused:
             if refused.reason not in ("OPERATION_CONFLICT", "BAD_REQUEST", "NODE_NOT_FOUND"):
                 raise

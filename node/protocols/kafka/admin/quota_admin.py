@@ -11,8 +11,8 @@ from kafka.protocol import admin as wire
 from node.api.admin.security import DEFAULT_PRINCIPAL
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.errors import invalid_request
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.security_errors import FAILURES, SUCCESS, failure
 from quorumq.v1 import security_pb2 as pb
 
@@ -27,9 +27,6 @@ _Altered = wire.AlterClientQuotasResponse.EntryData
 
 class QuotaRequests(KafkaModule):
     """Shows the byte rates of principals as Kafka's quotas of users."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._security = parts.api.security
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.DescribeClientQuotasRequest, 0, 1, self._describe)
@@ -86,18 +83,14 @@ def _matches(component: Any, name: str | None) -> bool:
 
 def _quota(entry: Any) -> pb.Quota:
     if [one.entity_type for one in entry.entity] != [_USER]:
-        raise _invalid("only users have quotas, not client ids or addresses")
+        raise invalid_request("only users have quotas, not client ids or addresses")
     if (name := entry.entity[0].entity_name) == DEFAULT_PRINCIPAL:
-        raise _invalid("* is not a user name; alter the default entity instead")
+        raise invalid_request("* is not a user name; alter the default entity instead")
     quota = pb.Quota(principal=DEFAULT_PRINCIPAL if name is None else name)
     for change in entry.ops:
         if change.key not in _LIMITS:
-            raise _invalid(f"the supported quotas are {' and '.join(_LIMITS)}")
+            raise invalid_request(f"the supported quotas are {' and '.join(_LIMITS)}")
         if not (change.remove or (1 <= change.value < _RATE_LIMIT and change.value.is_integer())):
-            raise _invalid(f"{change.key} must be a positive whole number")
+            raise invalid_request(f"{change.key} must be a positive whole number")
         setattr(quota, _LIMITS[change.key], 0 if change.remove else int(change.value))
     return quota
-
-
-def _invalid(message: str) -> KafkaRefused:
-    return KafkaRefused(KafkaCode.INVALID_REQUEST, message)

@@ -13,7 +13,7 @@ from node.api.admin.security import SHA_256, SHA_512, SaltedPassword
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.security_errors import FAILURES, SUCCESS, failure
 
 _MECHANISMS = {1: SHA_256, 2: SHA_512}
@@ -26,9 +26,6 @@ _Change = tuple[int, SaltedPassword | None]
 
 class ScramRequests(KafkaModule):
     """Treats the two verifiers of a user's password as Kafka's SCRAM credentials."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._security = parts.api.security
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.DescribeUserScramCredentialsRequest, 0, 0, self._describe)

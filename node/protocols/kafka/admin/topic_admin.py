@@ -15,7 +15,7 @@ from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.names import topic_name, topic_uuid
 from node.protocols.kafka.replica_counts import odd_factor
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import find_topic, names_by_uuid, outcomes
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -27,12 +27,6 @@ _Grown = wire.CreatePartitionsResponse.CreatePartitionsTopicResult
 
 class TopicRequests(KafkaModule):
     """Makes one administrative call for each topic of a request."""
-
-    def __init__(self, parts: KafkaParts) -> None:
-        self._admin = parts.api.admin
-        self._topology = parts.api.admin.topology
-        self._definitions = parts.api.admin.definitions
-        self._default_partitions = parts.config.kafka_default_partitions
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.CreateTopicsRequest, 0, 7, self._create_topics)
@@ -87,7 +81,7 @@ class TopicRequests(KafkaModule):
         active_nodes = len(self._topology.active_nodes())
         return new_configs(
             given,
-            partitions=self._default_partitions if partitions == -1 else partitions,
+            partitions=self._config.kafka_default_partitions if partitions == -1 else partitions,
             replication_factor=None if factor == -1 else odd_factor(factor, active_nodes),
         )
 
@@ -119,7 +113,7 @@ class TopicRequests(KafkaModule):
         if topic is None or uuid not in (None, topic_uuid(topic.topic_id)):
             raise KafkaRefused(KafkaCode.UNKNOWN_TOPIC_ID, "there is no topic with this id")
         request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
-        await self._admin.delete_topic(request, call.context)
+        await self._api.admin.delete_topic(request, call.context)
         return {"name": name, "topic_id": topic_uuid(topic.topic_id)}
 
     async def _create_partitions(self, call: KafkaCall, request: Any) -> Any:
@@ -143,7 +137,7 @@ class TopicRequests(KafkaModule):
             config=pb.TopicConfig(partitions=asked.count),
             validate_only=validate_only,
         )
-        await self._admin.alter_topic(request, call.context)
+        await self._api.admin.alter_topic(request, call.context)
         if placed.assignments and not validate_only:
             # The cluster has placed the new partitions. They move while they are still empty.
             placed.validate_only = False

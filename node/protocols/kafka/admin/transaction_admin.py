@@ -15,7 +15,7 @@ from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.log_offsets import checked_name
 from node.protocols.kafka.names import kafka_name
-from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.transaction_errors import transaction_code
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.admin_pb2 import ListProducersRequest, ProducerInfo
@@ -49,22 +49,15 @@ _MarkerTopic = _MarkerResult.WritableTxnMarkerTopicResult
 class KafkaTransactionAdmin(KafkaModule):
     """Shows the transactional ids of the default namespace, whichever protocol uses them."""
 
-    def __init__(self, parts: KafkaParts) -> None:
-        self._transactions = parts.api.transactions
-        self._admin = parts.api.admin
-        self._wall_ms = parts.api.wall_ms
-        self._brokers = parts.brokers
-        self._node_id = parts.config.node_id
-
     def routes(self) -> Iterable[KafkaRoute]:
-        return (
-            KafkaRoute(wire.ListTransactionsRequest, 0, 1, self._list, cancels_on_close=True),
-            KafkaRoute(
-                wire.DescribeTransactionsRequest, 0, 0, self._describe, cancels_on_close=True
-            ),
-            KafkaRoute(wire.DescribeProducersRequest, 0, 0, self._producers, cancels_on_close=True),
-            KafkaRoute(WriteTxnMarkersRequest, 1, 2, self._write_markers),
+        yield KafkaRoute(wire.ListTransactionsRequest, 0, 1, self._list, cancels_on_close=True)
+        yield KafkaRoute(
+            wire.DescribeTransactionsRequest, 0, 0, self._describe, cancels_on_close=True
         )
+        yield KafkaRoute(
+            wire.DescribeProducersRequest, 0, 0, self._producers, cancels_on_close=True
+        )
+        yield KafkaRoute(WriteTxnMarkersRequest, 1, 2, self._write_markers)
 
     async def _list(self, call: KafkaCall, request: Any) -> Any:
         response = wire.ListTransactionsResponse
@@ -100,12 +93,12 @@ class KafkaTransactionAdmin(KafkaModule):
         """Clients ask every broker. The first also answers for the nodes without a Kafka port."""
         found, brokers = [], self._brokers.live()
         while True:
-            page = await self._transactions.list_transactions(request, call.context)
+            page = await self._api.transactions.list_transactions(request, call.context)
             if page.unavailable_coordinators:
                 raise RequestRefused("NO_LEADER", "a transaction coordinator did not answer")
             for one in page.transactions:
                 node_id = one.coordinator_node_id
-                is_here = self._node_id == (node_id if node_id in brokers else min(brokers))
+                is_here = self._config.node_id == (node_id if node_id in brokers else min(brokers))
                 if is_here and one.transactional_id and one.namespace == call.context.namespace:
                     found.append(one)
             if not page.next_page_token:
@@ -122,7 +115,9 @@ class KafkaTransactionAdmin(KafkaModule):
         await asyncio.sleep(0)
         asked = pb.DescribeTransactionRequest(transactional_id=name)
         try:
-            one = (await self._transactions.describe_transaction(asked, call.context)).transaction
+            one = (
+                await self._api.transactions.describe_transaction(asked, call.context)
+            ).transaction
         except RequestRefused as refused:
             code = call.fail(transaction_code(refused, knows_fenced=True))
             return _Described(error_code=code, transactional_id=name, topics=[])
@@ -143,10 +138,7 @@ class KafkaTransactionAdmin(KafkaModule):
 
     async def _producers(self, call: KafkaCall, request: Any) -> Any:
         call.limit_time(_TIMEOUT_MS)
-        asked: dict[str, dict[int, None]] = {}
-        for topic in request.topics:
-            asked.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
-            await call.pace()
+        asked = await call.merged((t.name, t.partition_indexes) for t in request.topics)
         topics = []
         for name, numbers in asked.items():
             partitions = [await self._producers_entry(call, name, number) for number in numbers]
@@ -160,7 +152,7 @@ class KafkaTransactionAdmin(KafkaModule):
         code, message, states = KafkaCode.NONE, None, []
         try:
             producers = await self._producers_of(call, name, partition)
-            states = [_producer_state(one, self._wall_ms()) for one in producers]
+            states = [_producer_state(one, self._api.wall_ms()) for one in producers]
         except RequestRefused as refused:
             code, message = call.fail(refused), refused.error.message
         return entry(
@@ -176,7 +168,7 @@ class KafkaTransactionAdmin(KafkaModule):
         busy, idle = list[ProducerInfo](), list[ProducerInfo]()
         while True:
             await asyncio.sleep(0)
-            page = await self._admin.list_producers(asked, call.context)
+            page = await self._api.admin.list_producers(asked, call.context)
             for one in page.producers:
                 (busy if one.transaction_id else idle).append(one)
             idle = heapq.nsmallest(_IDLE_PRODUCERS_MAX, idle, key=lambda one: one.idle_ms)
@@ -213,7 +205,7 @@ class KafkaTransactionAdmin(KafkaModule):
                     if marker.producer_epoch < _kafka_epoch(one):
                         return call.fail(KafkaCode.INVALID_PRODUCER_EPOCH)
                     asked = pb.AbortTransactionRequest(transaction_id=one.transaction_id)
-                    await self._transactions.abort_transaction(asked, call.context)
+                    await self._api.transactions.abort_transaction(asked, call.context)
         except RequestRefused as refused:
             return call.fail(_ABORT_CODES.get(refused.reason) or code_of(refused))
         return KafkaCode.NONE
