@@ -86,8 +86,6 @@ class QueueMethods:
 
     async def purge(self, channel: ChannelLink, method: m.QueuePurge) -> m.QueuePurgeOk:
         name, context = channel.queue_name(method.queue), channel.connection.new_context()
-        if not name:
-            raise not_found("queue", name, context.namespace)
         request = pb.PurgeQueueRequest(name=name, namespace=context.namespace)
         owner = owner_of(self._api, channel.connection)
         with rabbitmq_texts("queue", name, context.namespace):
@@ -96,8 +94,6 @@ class QueueMethods:
 
     async def delete(self, channel: ChannelLink, method: m.QueueDelete) -> m.QueueDeleteOk:
         name, context = channel.queue_name(method.queue), channel.connection.new_context()
-        if not name:
-            return m.QueueDeleteOk()
         request = pb.DeleteQueueRequest(
             name=name,
             namespace=context.namespace,

@@ -29,11 +29,7 @@ class KafkaBrokers:
 
     def live(self) -> dict[int, BrokerAddress]:
         """Returns the reachable nodes by id, in ascending order. This one is always included."""
-        return self._addresses(with_unreachable=False)
-
-    def all(self) -> dict[int, BrokerAddress]:
-        """Does the same, but includes the nodes that this one cannot reach."""
-        return self._addresses(with_unreachable=True)
+        return self.all(with_unreachable=False)
 
     def is_cut_off(self) -> bool:
         """Returns whether this node reaches no majority of the nodes."""
@@ -48,7 +44,8 @@ class KafkaBrokers:
         leader = self._api.admin.topology.controller
         return leader if leader in brokers else self._config.node_id
 
-    def _addresses(self, *, with_unreachable: bool) -> dict[int, BrokerAddress]:
+    def all(self, *, with_unreachable: bool = True) -> dict[int, BrokerAddress]:
+        """Returns the nodes by id, in ascending order."""
         own_id, own_endpoint = self._config.node_id, self._config.kafka_advertise
         # The catalog learns this node's address up to a second after it has started.
         found = {own_id: _address(own_id, own_endpoint, "")}

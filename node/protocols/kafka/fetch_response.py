@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from node.base.work.steps import Steps
+from node.protocols.kafka.batches.batch_format import varint
 from node.protocols.kafka.errors import KafkaCode
 
 _FIRST_LOG_START_VERSION, _FIRST_SESSION_VERSION = 5, 7
@@ -75,9 +76,4 @@ def _length(count: int) -> bytes:
 
 
 def _compact_length(count: int) -> bytes:
-    encoded, number = bytearray(), count + 1
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    encoded.append(number)
-    return bytes(encoded)
+    return varint(count + 1)

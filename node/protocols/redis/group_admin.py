@@ -73,15 +73,10 @@ async def xgroup_destroy(session: Session, args: Sequence[bytes]) -> Reply:
     return 1
 
 
-async def xgroup_createconsumer(session: Session, args: Sequence[bytes]) -> Reply:
-    return await _change_consumer(session, args, GroupStep.KIND_CREATE_CONSUMER)
-
-
-async def xgroup_delconsumer(session: Session, args: Sequence[bytes]) -> Reply:
-    return await _change_consumer(session, args, GroupStep.KIND_DELETE_CONSUMER)
-
-
-async def _change_consumer(session: Session, args: Sequence[bytes], kind: GroupStep.Kind) -> Reply:
+async def xgroup_consumer(session: Session, args: Sequence[bytes]) -> Reply:
+    """Implements CREATECONSUMER and DELCONSUMER."""
+    creates = args[0].lower() == b"createconsumer"
+    kind = GroupStep.KIND_CREATE_CONSUMER if creates else GroupStep.KIND_DELETE_CONSUMER
     ref = group_ref(session, args[1], args[2])
     step = GroupStep(kind=kind, consumer=consumer_name(args[3]))
     with requiring_group(args[1], args[2], _NO_KEY):

@@ -30,10 +30,8 @@ _XGROUP = (
     Command("xgroup|create", -5, group_admin.xgroup_create, "write denyoom", _SECOND),
     Command("xgroup|setid", -5, group_admin.xgroup_setid, "write", _SECOND),
     Command("xgroup|destroy", 4, group_admin.xgroup_destroy, "write", _SECOND),
-    Command(
-        "xgroup|createconsumer", 5, group_admin.xgroup_createconsumer, "write denyoom", _SECOND
-    ),
-    Command("xgroup|delconsumer", 5, group_admin.xgroup_delconsumer, "write", _SECOND),
+    Command("xgroup|createconsumer", 5, group_admin.xgroup_consumer, "write denyoom", _SECOND),
+    Command("xgroup|delconsumer", 5, group_admin.xgroup_consumer, "write", _SECOND),
 )
 _STREAM_COMMANDS = (
     Command("xadd", -5, entry_adding.xadd, "write denyoom fast", _FIRST),

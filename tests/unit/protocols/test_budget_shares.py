@@ -78,7 +78,8 @@ async def test_http_bodies_of_unknown_callers_leave_room_for_users():
 
 async def test_costly_connections_take_one_turn_per_iteration():
     turns = InputTurns(count(step=0.02).__next__)
-    budget, connections = MemoryBudget(receiving_bytes_max=100), [Holder("") for _ in range(4)]
+    budget = MemoryBudget(receiving_bytes_max=100, large_output_bytes=0)
+    connections = [Holder("") for _ in range(4)]
     transport = SimpleNamespace(is_closing=lambda: True)
     for connection in connections:
         Intake(transport, connection, budget, SimpleNamespace(size=1), turns).advance()

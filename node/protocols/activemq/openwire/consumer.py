@@ -123,8 +123,7 @@ class WireConsumer:
         if self._is_pulling:
             self._end_pull()
 
-    def browsed(self) -> None:
-        self._dispatch_nothing()
+    browsed = _dispatch_nothing  # A browse ends like a pull that found no message.
 
     def ended(self, error: DestinationError) -> None:
         """Closes the client's consumer, which would otherwise wait in vain."""

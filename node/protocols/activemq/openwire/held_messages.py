@@ -20,7 +20,7 @@ class HeldMessages:
         self._consumed: dict[int, bytes] = {}  # The application has seen these.
         self._tags: dict[bytes, int] | None = {} if has_reconnected else None
         # The client has matched these with copies that it kept, so their order is not that of tags.
-        self._recognized: dict[int, None] = {}
+        self.recognized: dict[int, None] = {}
 
     def __len__(self) -> int:
         return len(self.prefetched) + len(self._consumed)
@@ -63,7 +63,7 @@ class HeldMessages:
             self._consumed[tag] = identity
 
     def mark_recognized(self, tag: int) -> None:
-        self._recognized[tag] = None
+        self.recognized[tag] = None
         if tag in self.prefetched:
             self._consumed[tag] = self.prefetched.pop(tag)
 
@@ -79,29 +79,26 @@ class HeldMessages:
         start = self.find(first)
         if end is not None:
             tags = self._between(start or 0, end)
-            if len(tags) != count and self._recognized:
-                fresh = [] if end in self._recognized else self._between(0, end)
-                tags = sorted({*fresh, *self._recognized})
+            if len(tags) != count and self.recognized:
+                fresh = [] if end in self.recognized else self._between(0, end)
+                tags = sorted({*fresh, *self.recognized})
             if 0 < len(tags) <= count:
                 return tags
         return [tag for tag in dict.fromkeys((start, end)) if tag is not None]
 
     def remove(self, tag: int) -> bytes:
         identity = self.prefetched.pop(tag, None) or self._consumed.pop(tag)
-        if self._recognized:
-            self._recognized.pop(tag, None)
+        if self.recognized:
+            self.recognized.pop(tag, None)
         if self._tags is not None and self._tags.get(identity) == tag:
             del self._tags[identity]
         return identity
-
-    def is_recognized(self, tag: int) -> bool:
-        return tag in self._recognized
 
     def restore(self, tag: int, identity: bytes, is_recognized: bool) -> None:
         """Takes back a message of a transaction that has been rolled back."""
         self._consumed[tag] = identity
         if is_recognized:
-            self._recognized[tag] = None
+            self.recognized[tag] = None
         if self._tags is not None:
             self._tags[identity] = tag
 

@@ -34,7 +34,7 @@ class OpenTransaction:
     acknowledged: list[tuple[HeldMessages, int, bytes, bool]] = field(default_factory=list)
 
     def take(self, held: HeldMessages, tag: int) -> None:
-        is_recognized = held.is_recognized(tag)
+        is_recognized = tag in held.recognized
         self.acknowledged.append((held, tag, held.remove(tag), is_recognized))
 
     def refuse_acks(self) -> None:

@@ -89,6 +89,4 @@ class LogDirRequests(KafkaModule):
 
     def _partitions_here(self, topic: Topic | RequestRefused) -> set[int]:
         places = self._topology.places(topic) if isinstance(topic, Topic) else []
-        return {
-            index for index, place in enumerate(places) if self._config.node_id in place.replicas
-        }
+        return {n for n, place in enumerate(places) if self._config.node_id in place.replicas}

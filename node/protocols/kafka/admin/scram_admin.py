@@ -38,9 +38,8 @@ class ScramRequests(KafkaModule):
         except RequestRefused as why:
             return response(**failure(call, why), results=[])
         results = []
-        for name, count in Counter(
-            [user.name for user in request.users or ()] or list(users)
-        ).items():
+        asked = [user.name for user in request.users or ()] or list(users)
+        for name, count in Counter(asked).items():
             outcome, infos = SUCCESS, []
             if count > 1:
                 text = "the request names this user twice"

@@ -115,12 +115,11 @@ class KafkaTransactionAdmin(KafkaModule):
         await asyncio.sleep(0)
         asked = pb.DescribeTransactionRequest(transactional_id=name)
         try:
-            one = (
-                await self._api.transactions.describe_transaction(asked, call.context)
-            ).transaction
+            response = await self._api.transactions.describe_transaction(asked, call.context)
         except RequestRefused as refused:
             code = call.fail(transaction_code(refused, knows_fenced=True))
             return _Described(error_code=code, transactional_id=name, topics=[])
+        one = response.transaction
         topics: dict[str, list[int]] = {}
         for participant in one.participants:
             if participant.topic and (topic := kafka_name(participant.topic)) is not None:

@@ -30,6 +30,7 @@ from node.protocols.kafka.batches.batch_format import (
     NO_TIMESTAMP,
     KafkaBatchHeader,
     invalid,
+    varint,
 )
 from node.protocols.kafka.batches.decompression import decompress
 from node.protocols.kafka.batches.record_details import (
@@ -306,7 +307,7 @@ def _timestamp_field(timestamp_ms: int | None) -> bytes:
     """Returns `Record.timestamp_ms`, or nothing if the broker cannot store this value in it."""
     if timestamp_ms is not None and abs(timestamp_ms) > NUMBER_MAX:
         raise KafkaRefused(KafkaCode.INVALID_TIMESTAMP, f"timestamp {timestamp_ms} is out of range")
-    return b"" if timestamp_ms is None or timestamp_ms < 0 else b"\x18" + _varint(timestamp_ms)
+    return b"" if timestamp_ms is None or timestamp_ms < 0 else b"\x18" + varint(timestamp_ms)
 
 
 @lru_cache(maxsize=_CACHED_PREFIXES)
@@ -316,23 +317,14 @@ def _name_field(name: str) -> bytes:
     return _KEY[len(encoded)] + encoded if is_ordinary_name(name) else b""
 
 
-def _varint(number: int) -> bytes:
-    encoded = bytearray()
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    encoded.append(number)
-    return bytes(encoded)
-
-
 class _FieldPrefixes(dict[int, bytes]):
     """Maps a length to the bytes that precede a protobuf field of that length."""
 
     def __init__(self, field_number: int) -> None:
-        self.tag = _varint(field_number << 3 | 2)
+        self.tag = varint(field_number << 3 | 2)
 
     def __missing__(self, length: int) -> bytes:
-        prefix = self.tag + _varint(length)
+        prefix = self.tag + varint(length)
         if length < _CACHED_PREFIXES:
             self[length] = prefix
         return prefix

@@ -70,6 +70,16 @@ def bare_header(header: KafkaBatchHeader) -> bytes:
     return _UNCHECKED.pack(0, 0, -1, MAGIC, 0) + _CHECKED.pack(*header)
 
 
+def varint(number: int) -> bytes:
+    """Encodes an unsigned number, which Kafka and protobuf do in the same way."""
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
+
+
 def invalid(message: str) -> KafkaRefused:
     return KafkaRefused(KafkaCode.INVALID_RECORD, message)
 
