@@ -7,6 +7,8 @@ exits with the code.
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -111,11 +113,16 @@ class PortNotPermitted(StartupError):
     reason = "PORT_NOT_PERMITTED"
 
 
-def listen_failure(setting: str, endpoint: str, error: OSError) -> StartupError:
-    """Classifies a failure to listen on `endpoint`, the value of `setting`."""
-    message = f"cannot listen on {endpoint} ({setting}): {error.strerror or error}"
-    if error.errno == errno.EADDRINUSE:
-        return PortInUse(message)
-    if error.errno in (errno.EACCES, errno.EPERM):
-        return PortNotPermitted(f"{message}; use a port above 1023 or grant CAP_NET_BIND_SERVICE")
-    return AddressUnavailable(f"{message}; it must be an address of this machine")
+@contextmanager
+def listening(setting: str, endpoint: str) -> Iterator[None]:
+    """Turns a failure to listen on `endpoint`, the value of `setting`, into a StartupError."""
+    try:
+        yield
+    except OSError as error:
+        message = f"cannot listen on {endpoint} ({setting}): {error.strerror or error}"
+        if error.errno == errno.EADDRINUSE:
+            raise PortInUse(message) from error
+        if error.errno in (errno.EACCES, errno.EPERM):
+            advice = "use a port above 1023 or grant CAP_NET_BIND_SERVICE"
+            raise PortNotPermitted(f"{message}; {advice}") from error
+        raise AddressUnavailable(f"{message}; it must be an address of this machine") from error

@@ -65,7 +65,6 @@ class Broker:
             controller_storage=self._controller_storage,
         )
         self.controller = cluster.controller
-        self._catalog = catalog
         self._tasks = TaskGroup(f"broker-{cluster.node_id}", on_failure=cluster.task_failed)
         self.reclaimer = Reclaimer(
             self.engine,
@@ -110,7 +109,7 @@ class Broker:
         self._start_compaction()
 
     def _start_compaction(self) -> None:
-        catalog, interval_ms = self._catalog, self._options.retention_interval_ms
+        catalog, interval_ms = self.catalog, self._options.retention_interval_ms
         compactor = KeyCompactor(
             self.replicas,
             settings_of=lambda topic: settings_of_number(catalog, topic),
@@ -151,7 +150,7 @@ class Broker:
     def _new_store(
         self, row: CatalogGroup, log: RaftLog, consumed: dict[int, None]
     ) -> PartitionStore:
-        topic = self._catalog.topic(row.owner)
+        topic = self.catalog.topic(row.owner)
         return PartitionStore(
             group_id=row.group_id,
             machine_version=row.machine_version,

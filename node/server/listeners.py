@@ -108,10 +108,8 @@ class OptionalListeners:
         """Raises StartupError."""
         for name, adapter in self._adapters.items():
             endpoint = self._endpoints[name]
-            try:
+            with startup.listening(f"{name}_listen", endpoint):
                 await adapter.start(endpoint)
-            except OSError as error:
-                raise startup.listen_failure(f"{name}_listen", endpoint, error) from error
             logger.info("this node serves %s at %s", _LISTENERS[name].serves, endpoint)
 
     def start_draining(self) -> None:

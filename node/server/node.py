@@ -54,7 +54,6 @@ from node.base.rpc.errors import status_of
 from node.base.rpc.peer_channel import PeerChannel, PeerServices
 from node.base.tls.certificates import hosts_of
 from node.base.tls.exposure import exposure_warnings, host_warnings
-from node.base.tls.terminator import TlsTerminator
 from node.base.work.runners import InputTurns
 from node.log.produce.service import ProduceLimits
 from node.partition.commands import NewerMachineVersion
@@ -70,11 +69,12 @@ from node.protocols.grpc.options import server_options
 from node.protocols.grpc.origins import behind, direct_origin
 from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION, ClientRelay
 from node.protocols.grpc.sockets import DirectSockets, RelayedSockets
+from node.protocols.http.monitoring import MonitoringPort
 from node.server import huge_pages
 from node.server.broker import Broker, BrokerOptions
 from node.server.listeners import OptionalListeners
 from node.server.observability import logs
-from node.server.observability.exposition import MetricsServer, Sources, read_metrics
+from node.server.observability.exposition import Sources, metrics_port, read_metrics
 from node.server.observability.health import Health
 from node.server.services import ServiceOptions, Services
 from node.server.tls_setup import load_tls
@@ -163,7 +163,8 @@ class Node:
         )
         self._tls = load_tls(config)
         if self._tls is not None and not config.worker:
-            _warn_of_hosts(config, self._tls)
+            for warning in host_warnings(config, hosts_of(self._tls.material.certificate)):
+                logger.warning("%s", warning)
         self._proxy = ProxyPolicy.of(config, "grpc")
         open_files_max = raise_open_files_limit()
         self._listeners = OptionalListeners(
@@ -179,7 +180,7 @@ class Node:
         self._grpc_adapter = GrpcAdapter(
             self.counters, calls_max=config.calls_max, turns=self._turns
         )
-        self._metrics: MetricsServer | None = None
+        self._metrics: MonitoringPort | None = None
         self._tasks = TaskGroup("node", on_failure=self._task_failed)
         self._server: grpc.aio.Server | None = None  # of clients
         self._relay: ClientRelay | None = None
@@ -388,13 +389,9 @@ class Node:
         )
         if self._is_worker or not self.config.metrics_listen:
             return
-        self._metrics = MetricsServer(sources, self._tls)
-        try:
+        self._metrics = metrics_port(sources, self._tls)
+        with startup.listening("metrics_listen", self.config.metrics_listen):
             await self._metrics.start(self.config.metrics_listen)
-        except OSError as error:
-            raise startup.listen_failure(
-                "metrics_listen", self.config.metrics_listen, error
-            ) from error
 
     async def metric_families(self) -> list[Metric]:
         """Returns the metrics of this process, or none while its database is closed."""
@@ -445,10 +442,8 @@ class Node:
     async def _serve(self, server: grpc.aio.Server) -> None:
         for setting in ("listen", "worker_listen"):
             if endpoint := getattr(self.config, setting):
-                try:
+                with startup.listening(setting, endpoint):
                     await self._listen_to_clients(server, endpoint)
-                except OSError as error:
-                    raise startup.listen_failure(setting, endpoint, error) from error
         await server.start()
         self._server = server
 
@@ -472,10 +467,8 @@ class Node:
 
 
 async def _listen_to_peers(peer_server: PeerServer, endpoint: str) -> None:
-    try:
+    with startup.listening("peer_listen", endpoint):
         await peer_server.listen(endpoint)
-    except OSError as error:
-        raise startup.listen_failure("peer_listen", endpoint, error) from error
 
 
 async def run(config: NodeConfig, supervision: Supervision | None = None) -> int:
@@ -632,11 +625,6 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
         clock_skew_ms_max=config.clock_skew_ms_max,
         retention_interval_ms=config.retention_interval_ms,
     )
-
-
-def _warn_of_hosts(config: NodeConfig, tls: TlsTerminator) -> None:
-    for warning in host_warnings(config, hosts_of(tls.material.certificate)):
-        logger.warning("%s", warning)
 
 
 def _name_from_catalog(config: NodeConfig, broker: Broker) -> None:

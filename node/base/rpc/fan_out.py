@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from cluster.tasks import TaskGroup
@@ -48,3 +48,16 @@ async def ask_each(items: Sequence[T], ask: Callable[[T], Awaitable[R]]) -> list
             raise answer
         answers.append(answer)
     return answers
+
+
+async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:
+    """Works on a bounded number of items at a time, and stops at the first failure."""
+    remaining = iter(items)
+
+    async def worker() -> None:
+        for item in remaining:
+            await work(item)
+
+    async with TaskGroup("for-each") as tasks:
+        for number in range(at_once):
+            tasks.start(worker(), name=str(number))

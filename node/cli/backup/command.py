@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from node.base.background.timing import every
 from node.cli.backup import inventory, manifest, reader
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
 from node.cli.backup.create import BackupCreation
-from node.cli.backup.errors import BackupFailed
+from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.locations import open_store
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.prune import plan_pruning, prune
@@ -35,12 +36,6 @@ from quorumq import Client
 _DEFAULT_RATE = 32 << 20
 _LOWEST_RATE = 1 << 20  # Captures would expire between two slower pages.
 _COMPARISON_CONNECT_S = 3.0  # `verify` must not wait long for a cluster that it can do without.
-_EXIT_CODES = {
-    "USAGE": failures.USAGE,
-    "STORE_FAILED": failures.OTHER,
-    "BACKUP_DAMAGED": failures.OTHER,
-    "STORE_LOCKED": failures.UNAVAILABLE,
-}
 
 _store_options = options(
     click.argument("location", metavar="STORE"),
@@ -55,9 +50,7 @@ _store_options = options(
         help="PEM file with the CAs that sign the store's certificate. [default: AWS_CA_BUNDLE]",
     ),
 )
-_backup_option = click.option(
-    "--backup", "backup_id", metavar="ID", help="The backup to use. [default: the newest]"
-)
+_backup_option = partial(click.option, "--backup", "backup_id", metavar="ID")
 
 
 def _checked_rate(ctx: click.Context, param: click.Parameter, rate: int | None) -> int | None:
@@ -94,37 +87,35 @@ def create_backup(rate: int | None, **store_options: Any) -> None:
             creation = BackupCreation(BackupCalls(client), store, pace, progress)
             return await creation.run(), creation
 
-    with _as_command_failure():
-        store = open_store(**store_options, may_be_new=True)
-        backup, creation = run(work)
+    store = open_store(**store_options, may_be_new=True)
+    backup, creation = run(work)
     result = {**_summary(backup), "written_bytes": creation.written_bytes}
     _show_with_omissions(result, creation.left_out)
 
 
 @command.command("list")
 @_store_options
-@_backup_option
+@_backup_option(help="The backup to use. [default: the newest]")
 def list_backups(backup_id: str | None, **store_options: Any) -> None:
     """List the complete backups, or with --backup the topics of one."""
     output = current_output()
     items: list[dict[str, Any]] = []
-    with _as_command_failure():
-        store = open_store(**store_options)
-        if backup_id:
-            keys = ["name", "partitions", "records", "size_bytes"]
-            for topic in manifest.read_manifest(store, backup_id).topics:
-                size = sum(map(manifest.size_of, set(topic.files())))
-                values = topic.name, len(topic.partitions), topic.records, size
-                items.append(dict(zip(keys, values, strict=True)))
-        else:
-            keys = ["backup_id", "cluster_id", "began_at_ms", "topics", "records", "size_bytes"]
-            for one in manifest.backup_ids(store):
-                try:
-                    items.append(_summary(manifest.read_manifest(store, one)))
-                except BackupFailed as error:
-                    if error.reason == "STORE_FAILED":
-                        raise
-                    failures.warn(error.message)
+    store = open_store(**store_options)
+    if backup_id:
+        keys = ["name", "partitions", "records", "size_bytes"]
+        for topic in manifest.read_manifest(store, backup_id).topics:
+            size = sum(map(manifest.size_of, set(topic.files())))
+            values = topic.name, len(topic.partitions), topic.records, size
+            items.append(dict(zip(keys, values, strict=True)))
+    else:
+        keys = ["backup_id", "cluster_id", "began_at_ms", "topics", "records", "size_bytes"]
+        for one in manifest.backup_ids(store):
+            try:
+                items.append(_summary(manifest.read_manifest(store, one)))
+            except BackupFailed as error:
+                if error.reason == "STORE_FAILED":
+                    raise
+                failures.warn(error.message)
     if output.form == "table":
         items = [_for_people(item) for item in items]
     output.items(items, [(_plain_key(key).replace("_", " "), _plain_key(key)) for key in keys])
@@ -132,7 +123,7 @@ def list_backups(backup_id: str | None, **store_options: Any) -> None:
 
 @command.command("verify")
 @_store_options
-@_backup_option
+@_backup_option(help="The backup to use. [default: the newest]")
 @click.option("--offline", is_flag=True, help="Do not compare the backup with a cluster.")
 def verify_backup(backup_id: str | None, offline: bool, **store_options: Any) -> None:
     """Read a whole backup and check that it is intact and complete.
@@ -144,14 +135,13 @@ def verify_backup(backup_id: str | None, offline: bool, **store_options: Any) ->
         async with _showing_progress() as progress:
             await verify(store, backup, backup.topics, progress)
 
-    with _as_command_failure():
-        store = open_store(**store_options)
-        backup = reader.find_backup(store, backup_id, [])
-        asyncio.run(work())
-        catalog = reader.read_catalog(store, backup)
-        live = None if offline else _live_catalog(backup)
-        if live is not None:
-            inventory.check_against_cluster(backup, catalog, live.rows)
+    store = open_store(**store_options)
+    backup = reader.find_backup(store, backup_id, [])
+    asyncio.run(work())
+    catalog = reader.read_catalog(store, backup)
+    live = None if offline else _live_catalog(backup)
+    if live is not None:
+        inventory.check_against_cluster(backup, catalog, live.rows)
     result = {**_summary(backup), "intact": True, "compared_with_cluster": live is not None}
     _show_with_omissions(result, inventory.left_out(catalog))
 
@@ -175,12 +165,7 @@ def _live_catalog(backup: Manifest) -> ClusterCatalog | None:
 
 @command.command("restore")
 @_store_options
-@click.option(
-    "--backup",
-    "backup_id",
-    metavar="ID",
-    help="The backup to restore. [default: the newest that has the topics]",
-)
+@_backup_option(help="The backup to restore. [default: the newest that has the topics]")
 @click.option("--topic", "topics", multiple=True, help="Restore only this topic. Repeatable.")
 @click.option("--as", "new_name", metavar="NAME", help="Restore one --topic under another name.")
 @click.option(
@@ -228,13 +213,16 @@ def restore_backup(
             )
             return await restore.run(), restore.warnings
 
-    with _as_command_failure(if_damaged="`quorumq backup list` shows other backups for --backup"):
+    try:
         store = open_store(**store_options)
         backup = reader.find_backup(store, backup_id, list(names))
         if backup_id is None:
             reader.check_unambiguous(store, backup, list(names))
         print(f"backup {backup.backup_id} of {shown_time(backup.began_at_ms)}", file=sys.stderr)
         restored, warnings = run(work, changes=True)
+    except BackupDamaged as error:
+        error.message += ". `quorumq backup list` shows other backups for --backup"
+        raise
     for warning in warnings:
         failures.warn(warning)
     _show_restored(restored)
@@ -277,30 +265,18 @@ def prune_backups(
 
     Without --keep and --backup, only what interrupted backups have left is removed.
     """
-    with _as_command_failure():
-        store = open_store(**store_options)
-        if not manifest.backup_ids(store) and not store.files(manifest.BLOBS):
-            raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backups")
-        if dry_run or not yes:
-            plan = plan_pruning(store, keep, named)
-            if not dry_run and plan.backup_ids:
-                confirm(yes, "removing backups", f"Remove {', '.join(plan.backup_ids)}?")
-            keep, named = None, tuple(plan.backup_ids)  # Only what was confirmed is removed.
-        if not dry_run:
-            plan = asyncio.run(prune(store, keep, named))
+    store = open_store(**store_options)
+    if not manifest.backup_ids(store) and not store.files(manifest.BLOBS):
+        raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backups")
+    if dry_run or not yes:
+        plan = plan_pruning(store, keep, named)
+        if not dry_run and plan.backup_ids:
+            confirm(yes, "removing backups", f"Remove {', '.join(plan.backup_ids)}?")
+        keep, named = None, tuple(plan.backup_ids)  # Only what was confirmed is removed.
+    if not dry_run:
+        plan = asyncio.run(prune(store, keep, named))
     removed = {"removed_backups": plan.backup_ids, "removed_files": len(plan.files)}
     _show({**removed, "freed_bytes": sum(plan.files.values()), "dry_run": dry_run})
-
-
-@contextmanager
-def _as_command_failure(*, if_damaged: str = "") -> Iterator[None]:
-    try:
-        yield
-    except BackupFailed as error:
-        exit_code = _EXIT_CODES.get(error.reason)
-        advice = f". {if_damaged}" if if_damaged and error.reason == "BACKUP_DAMAGED" else ""
-        message = error.message + advice
-        raise failures.CommandFailed(error.reason, message, exit_code=exit_code) from error
 
 
 @asynccontextmanager

@@ -29,12 +29,13 @@ from contextlib import suppress
 from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
+from node.base.rpc.fan_out import for_each
 from node.cli.backup.calls import BackupCalls, ClusterCatalog, PartitionId, places_of
 from node.cli.backup.commit_hold import CommitHold
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
 from node.cli.backup.schedules import EarliestSchedules
-from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress, for_each
+from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress
 from node.cli.backup.unnumbered_letters import UnnumberedLetters
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
@@ -80,16 +81,15 @@ class ConsistentCut:
         await self._copy_whole("copying", places_of(first.rows.topics))
         try:
             async with TaskGroup("holds") as tasks:
-                letters = tasks.start(self._keep_renewing(), name="letter holds")
-                commits = tasks.start(self._commits.keep_renewing(), name="commit hold")
+                tasks.start(self._keep_renewing(), name="letter holds")
+                tasks.start(self._commits.keep_renewing(), name="commit hold")
                 catalog = await self._converge()
-                letters.cancel()
-                commits.cancel()
+                tasks.cancel()
         finally:
             with suppress(TimeoutError):  # Holds and captures also lapse by themselves.
                 async with asyncio.timeout(_RELEASE_WITHIN_S):
                     await self._commits.end()
-                    await self._release_holds()
+                    await self._change_holds(pb.LETTER_HOLD_RELEASE)
                     await for_each(list(self._open.values()), PartitionCopy.release, CALLS_AT_ONCE)
         # The inventory compares the two, and must not report a pending schedule as deleted.
         for rows in (first.rows, catalog.rows):
@@ -138,7 +138,7 @@ class ConsistentCut:
                 await self._capture(new, catalog.machine_version)
                 self._lost -= new.keys()  # They have been deleted.
             is_whole = not has_transactions or await self._commits.end()
-            await self._release_holds()
+            await self._change_holds(pb.LETTER_HOLD_RELEASE)
             await self._copy_open(list(self._open))
             outdated = {place: places[place] for place in places if place in self._lost}
             if not outdated and is_whole:
@@ -265,9 +265,6 @@ class ConsistentCut:
         """Also repeats earlier holds, which a new leader or another backup may have ended."""
         self._held.update(dict.fromkeys(places))
         await self._change_holds(pb.LETTER_HOLD_RENEW)
-
-    async def _release_holds(self) -> None:
-        await self._change_holds(pb.LETTER_HOLD_RELEASE)
 
     async def _change_holds(self, hold: pb.LetterHold) -> None:
         """A hold only helps the rounds to end, so a failure does no harm."""

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from node.cli.framework.failures import CommandFailed
 
-class BackupFailed(Exception):
+
+class BackupFailed(CommandFailed):
     """Carries a reason in the style of errors.proto, and a message that says what to do."""
-
-    def __init__(self, reason: str, message: str) -> None:
-        super().__init__(f"{reason}: {message}")
-        self.reason = reason
-        self.message = message
 
 
 class BackupDamaged(BackupFailed):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from copy import deepcopy
 
 from node.cli.backup.errors import BackupDamaged
 from node.cli.backup.manifest import Manifest
@@ -26,8 +27,7 @@ _Items = dict[tuple[str, int], InventoryItem]  # by kind and number
 
 def kept_rows(catalog: BackupCatalog) -> BackupCatalog:
     """Returns the rows that belong in a backup."""
-    rows = BackupCatalog()
-    rows.CopyFrom(catalog)
+    rows = deepcopy(catalog)
     del rows.topics[:], rows.subscriptions[:], rows.objects[:]
     rows.topics.extend(topic for topic in catalog.topics if not topic.is_hidden)
     numbers = {topic.number for topic in rows.topics}
@@ -77,8 +77,7 @@ def check_complete(backup: Manifest, catalog: BackupCatalog) -> None:
     recorded = {(one.kind, one.number): one for one in catalog.inventory.items if not one.omission}
     expected = recorded or _items(catalog)
     copied = {topic.topic_id: len(topic.partitions) for topic in backup.topics}
-    restorable = BackupCatalog()
-    restorable.CopyFrom(catalog)
+    restorable = deepcopy(catalog)
     for topic in restorable.topics:
         topic.partitions = min(topic.partitions, copied.get(topic.topic_id, 0))
         topic.is_hidden = not topic.partitions

@@ -10,8 +10,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from typing import Any
 
 from node.base.rpc import backup_methods as methods
+from node.base.work.steps import slices
 from node.cli.backup import manifest, reader
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.errors import BackupFailed
@@ -149,11 +151,12 @@ class PartitionCopy:
     async def keep_alive(self) -> None:
         """Uses the capture, so that it does not expire while it waits to be copied."""
         if self._capture_id:
-            request = pb.InspectPartitionRequest(
-                place=self._place, capture_id=self._capture_id, offsets=[0]
-            )
             with suppress(QuorumqError):  # `finish` notices a lost capture.
-                await self._calls.call(methods.INSPECT_PARTITION, request)
+                await self._inspect(self._capture_id, offsets=[0])
+
+    async def _inspect(self, capture_id: str, **fields: Any) -> pb.InspectPartitionResponse:
+        request = pb.InspectPartitionRequest(place=self._place, capture_id=capture_id, **fields)
+        return await self._calls.call(methods.INSPECT_PARTITION, request)
 
     def _unavailable(self) -> BackupFailed:
         return BackupFailed(
@@ -215,12 +218,9 @@ class PartitionCopy:
             if at >= 0 and ranges[at][1] > chunk.first:
                 probes.append((chunk, min(chunk.end, ranges[at][1]) - 1))
         reusable: list[Chunk] = []
-        for at in range(0, len(probes), _PROBES_MAX):
-            chunks, offsets = zip(*probes[at : at + _PROBES_MAX], strict=True)
-            request = pb.InspectPartitionRequest(
-                place=self._place, capture_id=self._capture_id, offsets=offsets
-            )
-            times = (await self._calls.call(methods.INSPECT_PARTITION, request)).append_times_ms
+        for part in slices(probes, _PROBES_MAX):
+            chunks, offsets = zip(*part, strict=True)
+            times = (await self._inspect(self._capture_id, offsets=offsets)).append_times_ms
             pairs = zip(chunks, times, strict=True)
             reusable += (chunk for chunk, ms in pairs if chunk.first_ms <= ms <= chunk.last_ms)
         return reusable
@@ -265,11 +265,8 @@ class PartitionCopy:
     async def release(self) -> None:
         capture_id, self._capture_id = self._capture_id, ""
         if capture_id:
-            request = pb.InspectPartitionRequest(
-                place=self._place, capture_id=capture_id, releases_capture=True
-            )
             with suppress(QuorumqError):  # It also expires by itself.
-                await self._calls.call(methods.INSPECT_PARTITION, request)
+                await self._inspect(capture_id, releases_capture=True)
 
 
 class _StoredChunks:

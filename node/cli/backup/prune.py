@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from node.base.rpc.fan_out import for_each
 from node.cli.backup import manifest
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.locks import locked
 from node.cli.backup.store import TEMPORARY, BackupStore
-from node.cli.backup.transfer import for_each
 
 _AT_ONCE = 8
 

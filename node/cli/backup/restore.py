@@ -11,19 +11,22 @@ import hashlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from node.base.background.coalescer import batch_length
 from node.base.records.sparse import shrunk
 from node.base.rpc import backup_methods as methods
+from node.base.rpc.fan_out import for_each
+from node.base.work.steps import slices
 from node.cli.backup import inventory, reader
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import Manifest, TopicFiles
 from node.cli.backup.store import BackupStore
 from node.cli.backup.topology import restored_bindings
-from node.cli.backup.transfer import Pace, TransferProgress, for_each
+from node.cli.backup.transfer import Pace, TransferProgress
 from node.cli.backup.translation import Translation
 from node.cli.backup.verify import verify
 from node.partition.machine import PartitionMachine
@@ -53,48 +56,40 @@ class RestoredTopic:
     subscription_ids: dict[str, str] = field(default_factory=dict)
 
 
+@dataclass(eq=False)
 class BackupRestore:
     """Restores the whole backup, or the topics in `names`, which maps their names to new ones."""
 
-    def __init__(
-        self,
-        calls: BackupCalls,
-        store: BackupStore,
-        backup: Manifest,
-        *,
-        names: Mapping[str, str],
-        replication_factor: int | None,
-        clears_retention: bool,
-        pace: Pace,
-        progress: TransferProgress,
-    ) -> None:
-        self.warnings: list[str] = []
-        self._calls = calls
-        self._store = store
-        self._backup = backup
-        self._names = names
-        self._replication_factor = replication_factor
-        self._clears_retention = clears_retention
-        self._pace = pace
-        self._progress = progress
-        self._restore_id = f"{backup.backup_id}/topic" if names else backup.backup_id
-        self._catalog = pb.BackupCatalog()
+    calls: BackupCalls
+    store: BackupStore
+    backup: Manifest
+    names: Mapping[str, str]
+    replication_factor: int | None
+    clears_retention: bool
+    pace: Pace
+    progress: TransferProgress
+    warnings: list[str] = field(default_factory=list)
+    _catalog: pb.BackupCatalog = field(default_factory=pb.BackupCatalog)
+
+    @property
+    def _restore_id(self) -> str:
+        return self.backup.backup_id + ("/topic" if self.names else "")
 
     async def run(self) -> list[RestoredTopic]:
-        self._catalog = await asyncio.to_thread(reader.read_catalog, self._store, self._backup)
-        target = await self._calls.catalog(("topics", "objects", "exchanges"))
+        self._catalog = await asyncio.to_thread(reader.read_catalog, self.store, self.backup)
+        target = await self.calls.catalog(("topics", "objects", "exchanges"))
         self._warn_of_omissions(target)
         topics = self._plan(target)
         pending = [topic for topic in topics if not topic.was_restored]
         if topics and not pending:
             return topics
         files = [topic.files for topic in pending]
-        known_producers = await verify(self._store, self._backup, files, self._progress)
+        known_producers = await verify(self.store, self.backup, files, self.progress)
         await for_each(pending, self._begin, _AT_ONCE)
         producer_ids = await self._import_producers(known_producers)
         await self._import_partitions(pending, producer_ids)
         # Once a topic is visible the users are in place, and may have been changed since.
-        is_whole = not self._names and len(pending) == len(topics)
+        is_whole = not self.names and len(pending) == len(topics)
         if is_whole:
             await self._import_security()
         await self._import_objects(pending, includes_unowned=is_whole)
@@ -103,12 +98,12 @@ class BackupRestore:
         return topics
 
     def _warn_of_omissions(self, target: ClusterCatalog) -> None:
-        if not self._names:
+        if not self.names:
             self.warnings += (
                 f"not in the backup: {one}" for one in inventory.left_out(self._catalog)
             )
             return
-        numbers = {row.number for row in self._catalog.topics if row.name in self._names}
+        numbers = {row.number for row in self._catalog.topics if row.name in self.names}
         self.warnings += (
             f"the cluster lacks the {one}. Dead letters wait for a missing topic, but an exchange"
             " drops those that it cannot route"
@@ -117,21 +112,21 @@ class BackupRestore:
 
     def _plan(self, target: ClusterCatalog) -> list[RestoredTopic]:
         """Raises BackupFailed if the cluster has something that is in the way."""
-        if self._backup.machine_version > target.machine_version:
+        if self.backup.machine_version > target.machine_version:
             raise BackupFailed(
                 "FEATURE_NOT_ENABLED",
-                f"the backup has machine version {self._backup.machine_version} and the cluster"
+                f"the backup has machine version {self.backup.machine_version} and the cluster"
                 f" {target.machine_version}; upgrade all nodes first",
             )
-        if (self._replication_factor or 0) > target.active_nodes:
+        if (self.replication_factor or 0) > target.active_nodes:
             text = f"the cluster has {target.active_nodes} active nodes"
             raise BackupFailed("NOT_ENOUGH_NODES", text)
         existing = {row.name: row for row in target.rows.topics}
         topics = []
-        for files, row in zip(self._backup.topics, self._catalog.topics, strict=True):
-            if self._names and row.name not in self._names:
+        for files, row in zip(self.backup.topics, self._catalog.topics, strict=True):
+            if self.names and row.name not in self.names:
                 continue
-            row.name = self._names.get(row.name, row.name)
+            row.name = self.names.get(row.name, row.name)
             there = existing.pop(row.name, None)
             if there is None:
                 self._choose_replication(row, target.active_nodes)
@@ -145,17 +140,17 @@ class BackupRestore:
                 row.replication_factor = there.replication_factor
             else:
                 advice = "Use --as to restore it under another name"
-                raise _in_the_way(there, advice if self._names else _NEEDS_EMPTY_CLUSTER)
+                raise _in_the_way(there, advice if self.names else _NEEDS_EMPTY_CLUSTER)
             topics.append(RestoredTopic(files, row, there is not None and not there.is_hidden))
         is_started = any(topic.was_restored for topic in topics)
-        if existing and not self._names and not is_started:
+        if existing and not self.names and not is_started:
             raise _in_the_way(existing[min(existing)], _NEEDS_EMPTY_CLUSTER)
         return topics
 
     def _choose_replication(self, row: Topic, active_nodes: int) -> None:
         """The settings hold the pending factor; see node/store/metadata/topics/replication.py."""
         config = TopicConfig.FromString(row.settings)
-        wanted = self._replication_factor or max(row.replication_factor, config.replication_factor)
+        wanted = self.replication_factor or max(row.replication_factor, config.replication_factor)
         factor = min(wanted, active_nodes)
         if factor < row.replication_factor and factor < wanted:
             self.warnings.append(
@@ -171,10 +166,10 @@ class BackupRestore:
     def _choose_retention(self, row: Topic) -> None:
         """Records keep their append times, so retention may delete them at once."""
         config = TopicConfig.FromString(row.settings)
-        if self._clears_retention:
+        if self.clears_retention:
             config.ClearField("retention_ms")
             row.settings = config.SerializeToString(deterministic=True)
-        elif 0 < config.retention_ms < time.time() * 1000 - self._backup.began_at_ms:
+        elif 0 < config.retention_ms < time.time() * 1000 - self.backup.began_at_ms:
             self.warnings.append(
                 f"the backup is older than the retention_ms of {row.name}, so its records expire at"
                 " once. To keep them, restore it with --clear-retention"
@@ -186,7 +181,7 @@ class BackupRestore:
             request = pb.BeginRestoreRequest(
                 backup_id=self._restore_id, topic=topic.row, subscriptions=page
             )
-            response = await self._calls.call(methods.BEGIN_RESTORE, request)
+            response = await self.calls.call(methods.BEGIN_RESTORE, request)
             if not response.topic.is_hidden:
                 text = f"another command has just restored {topic.row.name}"
                 raise BackupFailed("OPERATION_CONFLICT", text)
@@ -199,26 +194,19 @@ class BackupRestore:
         rows = [
             row
             for row in self._catalog.producers
-            if not self._names or row.producer_id in known_to_topics
+            if not self.names or row.producer_id in known_to_topics
         ]
         next_id = self._catalog.next_producer_id + PRODUCER_ID_MARGIN
         new_ids: list[int] = []
         for page in list(_pages(rows, _PAGE_ROWS)) or [[]]:
-            imported = await self._import(
-                pb.BackupCatalog(producers=page, next_producer_id=next_id)
-            )
+            imported = await self._import(producers=page, next_producer_id=next_id)
             new_ids += imported.producer_ids
         return dict(zip((row.producer_id for row in rows), new_ids, strict=True))
 
     async def _import_security(self) -> None:
         for table in ("users", "tokens", "acls", "quotas"):
             for page in _pages(getattr(self._catalog, table), _PAGE_ROWS):
-                rows = pb.BackupCatalog()
-                getattr(rows, table).extend(page)
-                self.warnings += (
-                    f"user {name} exists already and keeps its present password, tokens and rights"
-                    for name in (await self._import(rows)).existing_users
-                )
+                await self._import(**{table: page})
 
     async def _import_objects(self, topics: list[RestoredTopic], *, includes_unowned: bool) -> None:
         """Binds the objects to the new ids. One that has its topic's name is renamed with it.
@@ -236,32 +224,33 @@ class BackupRestore:
             if topic is not None or (includes_unowned and not row.topic_id):
                 rows.append(row)
         for page in _pages(rows, _PAGE_ROWS):
-            self.warnings += (
-                f"{name} exists already and keeps its present definition"
-                for name in (await self._import(pb.BackupCatalog(objects=page))).existing_objects
-            )
+            await self._import(objects=page)
 
     async def _import_topology(
         self, topics: list[RestoredTopic], *, includes_exchanges: bool
     ) -> None:
         """A renamed topic gets no bindings, so that it does not receive the original's messages."""
         for exchanges in _pages(self._catalog.exchanges if includes_exchanges else [], _PAGE_ROWS):
-            imported = await self._import(pb.BackupCatalog(exchanges=exchanges))
-            self.warnings += (
-                f"{name} exists already and keeps its present definition"
-                for name in imported.existing_objects
-            )
+            await self._import(exchanges=exchanges)
         ids: dict[str, str] = {}
         for topic in topics:
             if topic.row.name == topic.files.name:
                 ids.update(topic.subscription_ids)
         rows = restored_bindings(self._catalog, ids, includes_exchanges=includes_exchanges)
         for bindings in _pages(rows, _PAGE_ROWS):
-            await self._import(pb.BackupCatalog(bindings=bindings))
+            await self._import(bindings=bindings)
 
-    async def _import(self, rows: pb.BackupCatalog) -> pb.ImportCatalogResponse:
-        request = pb.ImportCatalogRequest(backup_id=self._restore_id, rows=rows.SerializeToString())
-        return await self._calls.call(methods.IMPORT_CATALOG, request)
+    async def _import(self, **tables: Any) -> pb.ImportCatalogResponse:
+        """Imports these fields of a BackupCatalog, and warns of the rows that exist already."""
+        rows = pb.BackupCatalog(**tables).SerializeToString()
+        request = pb.ImportCatalogRequest(backup_id=self._restore_id, rows=rows)
+        response = await self.calls.call(methods.IMPORT_CATALOG, request)
+        for name in response.existing_users:
+            kept = "password, tokens and rights"
+            self.warnings.append(f"user {name} exists already and keeps its present {kept}")
+        for name in response.existing_objects:
+            self.warnings.append(f"{name} exists already and keeps its present definition")
+        return response
 
     async def _import_partitions(
         self, topics: list[RestoredTopic], producer_ids: dict[int, int]
@@ -269,7 +258,7 @@ class BackupRestore:
         async def restore(item: tuple[RestoredTopic, Translation, int]) -> None:
             topic, translation, number = item
             await self._import_partition(topic, number, translation)
-            self._progress.partitions_done += 1
+            self.progress.partitions_done += 1
 
         by_id = {row.subscription_id: row for row in self._catalog.subscriptions}
         items = []
@@ -277,7 +266,7 @@ class BackupRestore:
             rows = [by_id[old_id] for old_id in topic.subscription_ids]
             translation = Translation(rows, topic.subscription_ids, producer_ids)
             items += [(topic, translation, number) for number in range(topic.row.partitions)]
-        self._progress.begin("restoring", len(items))
+        self.progress.begin("restoring", len(items))
         await for_each(items, restore, _AT_ONCE)
 
     async def _import_partition(
@@ -288,11 +277,11 @@ class BackupRestore:
         status = await self._send(pb.ImportPartitionRequest(place=place))
         if status.is_complete:
             return
-        machine = await asyncio.to_thread(reader.read_state, self._store, files)
+        machine = await asyncio.to_thread(reader.read_state, self.store, files)
         added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
         older_below = added_by[-1].next_subscription if added_by else 0
         await asyncio.to_thread(translation.end_unfinished, machine, older_below)
-        chunks = reader.read_batches(self._store, files, machine.live_ranges(), status.next_offset)
+        chunks = reader.read_batches(self.store, files, machine.live_ranges(), status.next_offset)
         while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
             for batch in batches:
                 translation.translate_batch(batch)
@@ -301,9 +290,8 @@ class BackupRestore:
             for page in _pages(batches, _PAGE_BATCHES):
                 await self._send_batches(place, page)
         state = await asyncio.to_thread(translation.translate_state, machine)
-        for number, at in enumerate(range(0, len(state), _PAGE_BYTES)):
-            part = state[at : at + _PAGE_BYTES]
-            await self._pace.spend(len(part))
+        for number, part in enumerate(slices(state, _PAGE_BYTES)):
+            await self.pace.spend(len(part))
             await self._send(pb.ImportPartitionRequest(place=place, state=part, state_part=number))
         sha256 = hashlib.sha256(state).hexdigest()
         await self._send(pb.ImportPartitionRequest(place=place, state_sha256=sha256))
@@ -311,21 +299,21 @@ class BackupRestore:
     async def _send_batches(self, place: pb.BackupPlace, page: list[pb.BackupBatch]) -> None:
         """Repeats the request while a busy or deposed leader stores only some of the batches."""
         data = pb.BackupBatches(batches=page).SerializeToString()
-        await self._pace.spend(len(data), batches=len(page))
+        await self.pace.spend(len(data), batches=len(page))
         for stalls in range(_STALLS_MAX):
             status = await self._send(pb.ImportPartitionRequest(place=place, batches=data))
             if status.next_offset > page[-1].base_offset:
-                self._progress.moved_bytes += len(data)
+                self.progress.moved_bytes += len(data)
                 return
             await asyncio.sleep(0.01 * stalls)
         raise BackupFailed("UNAVAILABLE", "the cluster stores no more records; run it again")
 
     async def _send(self, request: pb.ImportPartitionRequest) -> pb.ImportPartitionResponse:
-        return await self._calls.call(methods.IMPORT_PARTITION, request)
+        return await self.calls.call(methods.IMPORT_PARTITION, request)
 
     async def _publish(self, topic: RestoredTopic) -> None:
         request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.row.name)
-        await self._calls.call(methods.END_RESTORE, request)
+        await self.calls.call(methods.END_RESTORE, request)
 
 
 async def unfinished_topics(calls: BackupCalls) -> list[Topic]:
@@ -361,14 +349,7 @@ def _in_the_way(topic: Topic, advice: str) -> BackupFailed:
 
 def _pages(rows: Sequence[Row], count_max: int) -> Iterator[list[Row]]:
     """Yields runs of at most `count_max` rows and _PAGE_BYTES, or of one larger row."""
-    page: list[Row] = []
-    size = 0
-    for row in rows:
-        row_bytes = row.ByteSize()
-        if page and (len(page) == count_max or size + row_bytes > _PAGE_BYTES):
-            yield page
-            page, size = [], 0
-        page.append(row)
-        size += row_bytes
-    if page:
-        yield page
+    rest = list(rows)
+    while count := batch_length((row.ByteSize() for row in rest), count_max, _PAGE_BYTES):
+        yield rest[:count]
+        del rest[:count]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -24,8 +24,7 @@ class BackupStore(Protocol):
     """Holds files under names such as `backups/x.json`. All methods block, may be called from any
     thread, and raise BackupFailed."""
 
-    @property
-    def location(self) -> str: ...
+    location: str
 
     def put(self, name: str, data: bytes) -> None:
         """Stores a file durably. Readers see either all of it or none of it."""
@@ -65,11 +64,9 @@ class FolderStore:
             sync_directory(path.parent)
 
     def get(self, name: str) -> bytes | None:
-        with self._reporting():
-            try:
-                return (self._root / name).read_bytes()
-            except FileNotFoundError:
-                return None
+        with self._reporting(), suppress(FileNotFoundError):
+            return (self._root / name).read_bytes()
+        return None
 
     def files(self, folder: str) -> dict[str, StoredFile]:
         found: dict[str, StoredFile] = {}
@@ -77,11 +74,9 @@ class FolderStore:
             for parent, _, names in os.walk(self._root / folder, onerror=_raise_unless_missing):
                 prefix = Path(parent).relative_to(self._root).as_posix()
                 for name in names:
-                    try:
+                    with suppress(FileNotFoundError):  # Another command has just removed it.
                         status = os.stat(f"{parent}/{name}")
-                    except FileNotFoundError:
-                        continue  # Another command has just removed it.
-                    found[f"{prefix}/{name}"] = StoredFile(status.st_size, status.st_mtime)
+                        found[f"{prefix}/{name}"] = StoredFile(status.st_size, status.st_mtime)
         return found
 
     def delete(self, name: str) -> None:

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
-
-from cluster.tasks import TaskGroup
-
-T = TypeVar("T")
 
 CALLS_AT_ONCE = 16  # for calls that move no records
 # A node spends about as long on a batch as on this many bytes.
@@ -45,16 +40,3 @@ class Pace:
             start = max(now, self._free_at)
             self._free_at = start + (size + batches * _BATCH_COST_BYTES) / self._bytes_per_s
             await asyncio.sleep(start - now)
-
-
-async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:
-    """Works on a bounded number of items at a time, and stops at the first failure."""
-    remaining = iter(items)
-
-    async def worker() -> None:
-        for item in remaining:
-            await work(item)
-
-    async with TaskGroup("backup") as tasks:
-        for number in range(at_once):
-            tasks.start(worker(), name=str(number))

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
+from node.base.rpc.fan_out import for_each
 from node.cli.backup.calls import BackupCalls, PartitionId, places_of
 from node.cli.backup.partition_copy import PartitionCopy
 from node.cli.backup.topology import dead_letter_exchanges
-from node.cli.backup.transfer import for_each
 from node.v1.backup_pb2 import BackupCatalog
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE
 from quorumq.errors import TopicNotFound

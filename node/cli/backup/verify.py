@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+from node.base.rpc.fan_out import for_each
 from node.cli.backup import manifest, reader
 from node.cli.backup.errors import BackupDamaged
 from node.cli.backup.manifest import Manifest, PartitionFiles, TopicFiles
 from node.cli.backup.store import BackupStore
-from node.cli.backup.transfer import TransferProgress, for_each
+from node.cli.backup.transfer import TransferProgress
 
 _AT_ONCE = 4
 _SHOWN_PROBLEMS_MAX = 10

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from rich.console import Console
 from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
@@ -16,20 +14,8 @@ _PLAIN_EVERY_S = 2.0
 _CHECKS = {None: "", True: "[green]ok[/]", False: "[red]WRONG[/]"}
 
 
-@dataclass(frozen=True, slots=True)
-class Figures:
-    """`published`: and acknowledged. `read`: from the stream subscription; `processed`: by workers
-    of the queue subscription."""
-
-    published: int
-    read: int
-    processed: int
-    records_per_s: float
-    phase: str
-
-
 class Display:
-    """`every_s`: how often to call `show`."""
+    """Shows the progress. Its owner calls `show` every `every_s` seconds."""
 
     def __init__(self, console: Console, total: int) -> None:
         self._console = console
@@ -61,23 +47,19 @@ class Display:
     def say(self, text: str) -> None:
         self._console.print(text, highlight=False, soft_wrap=True)
 
-    def show(self, figures: Figures) -> None:
+    def show(self, published: int, read: int, processed: int, rate: float, phase: str) -> None:
+        """`read` counts the stream's records, and `processed` those of the queue."""
         if not self._is_terminal:
             self.say(
-                f"  published {figures.published:,} of {self._total:,}"
-                f"  stream read {figures.read:,}  queue done {figures.processed:,}"
-                f"  {figures.records_per_s:,.0f} records/s  {figures.phase}"
+                f"  published {published:,} of {self._total:,}"
+                f"  stream read {read:,}  queue done {processed:,}"
+                f"  {rate:,.0f} records/s  {phase}"
             )
             return
-        self._progress.update(
-            self._bars["published"],
-            completed=figures.published,
-            note=f"{figures.records_per_s:,.0f} records/s",
-        )
-        self._progress.update(self._bars["stream read"], completed=figures.read)
-        self._progress.update(
-            self._bars["queue done"], completed=figures.processed, note=figures.phase
-        )
+        update = self._progress.update
+        update(self._bars["published"], completed=published, note=f"{rate:,.0f} records/s")
+        update(self._bars["stream read"], completed=read)
+        update(self._bars["queue done"], completed=processed, note=phase)
 
 
 def result_table(sections: list[list[Row]]) -> Table:

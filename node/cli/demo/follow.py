@@ -1,31 +1,19 @@
-"""What the members of the stream subscription got, checked while it comes and kept."""
+"""Checks and keeps the records that the members of the stream subscription receive."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from typing import Protocol
 
-from quorumq import Consumer
+from quorumq import ConsumedRecord, Consumer, Record
 
 
 class OffsetsWrong(Exception):
     """An offset came twice, or one was left out."""
 
 
-class ReadRecord(Protocol):
-    @property
-    def partition(self) -> int: ...
-    @property
-    def offset(self) -> int: ...
-    @property
-    def key(self) -> bytes | None: ...
-    @property
-    def value(self) -> bytes | None: ...
-
-
 class Follower:
-    """`values`: by key, in the order they were read, whoever read them."""
+    """Collects the values of each key in the order in which they were read."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, list[bytes]] = {}
@@ -47,7 +35,7 @@ class Follower:
             for record in records:
                 record.ack()
 
-    def take(self, records: Iterable[ReadRecord]) -> None:
+    def take(self, records: Iterable[Record | ConsumedRecord]) -> None:
         """Raises OffsetsWrong."""
         for record in records:
             expected = self._next.get(record.partition, 0)
@@ -61,10 +49,9 @@ class Follower:
             assert record.value is not None
             self.values.setdefault(record.key, []).append(record.value)
             self.count += 1
-        if self._ends is not None:
-            self._check_end()
+        self._check_end()
 
     def _check_end(self) -> None:
-        assert self._ends is not None
-        if all(self._next.get(partition, 0) >= end for partition, end in self._ends.items()):
+        ends = self._ends
+        if ends is not None and all(self._next.get(p, 0) >= end for p, end in ends.items()):
             self.reached.set()

@@ -1,12 +1,13 @@
-"""What is killed while everybody is at work: a worker, a leader, and a node that serves workers."""
+"""Kills a worker, a leader and a node that serves workers, all under load."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from node.cli.demo.errors import DemoFailed, within
 from node.cli.demo.outage import Acknowledgements
 from node.cli.demo.worker import PARTITIONS, SUBSCRIPTION, TOPIC
 from node.cli.demo.workers import Workers
@@ -16,11 +17,7 @@ from quorumq import Client
 REPLICATION_FACTOR = 3
 _RECOVERY_S = 60.0
 _IN_SYNC_S = 60.0
-_ASK_EVERY_S = 0.2  # nodes announce no such thing
-
-
-class DemoFailed(Exception):
-    """Something did not happen in its time."""
+_ASK_EVERY_S = 0.2
 
 
 @dataclass(slots=True)
@@ -88,12 +85,3 @@ class Kills:
     async def _restart(self, node_id: int) -> None:
         await self.cluster.restart(node_id)
         self.say(f"restarted node {node_id}")
-
-
-async def within(seconds: float, wait: Awaitable[object], otherwise: str) -> None:
-    """Raises DemoFailed, which says `otherwise`."""
-    try:
-        async with asyncio.timeout(seconds):
-            await wait
-    except TimeoutError:
-        raise DemoFailed(f"{otherwise} within {seconds:.0f} s") from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from node.cli.demo.outage import Acknowledgements
 from node.cli.demo.source import Source
@@ -15,8 +16,7 @@ _BUFFER_BYTES = 1 << 20  # small, so that latency is the broker's and not that o
 
 
 class Published:
-    """By all producers. `acknowledged` lags by what is not watched until the flush. `under_way`:
-    some records are, so many as were given."""
+    """Counts acknowledged records, and sets `under_way` when they reach the given number."""
 
     def __init__(self, *, under_way: int) -> None:
         self.acknowledged = 0
@@ -40,41 +40,21 @@ async def publish(
     """Every PRODUCERS-th module beginning with number `share`; returns when all of its lines are
     acknowledged. Raises the first failure."""
     loop = asyncio.get_running_loop()
+
+    def on_stored(sent_at: float, future: RecordFuture) -> None:
+        if future.exception() is None:  # Otherwise `flush` raises it.
+            acknowledgements.add(future.result().partition, sent_at=sent_at, now=loop.time())
+            published.acknowledge(_WATCH_EVERY)
+
     async with client.producer(topic, buffer_bytes_max=_BUFFER_BYTES) as producer:
-        unwatched = since_pause = 0
+        sent = 0
         for name in sorted(source.modules)[share::PRODUCERS]:
             for line in source.modules[name]:
                 future = producer.send(line, key=name)
-                unwatched += 1
-                if unwatched == _WATCH_EVERY:
-                    future.add_done_callback(_Watched(loop, acknowledgements, published))
-                    unwatched = 0
-                since_pause += 1
-                if since_pause == _PAUSE_EVERY:
-                    since_pause = 0
+                sent += 1
+                if sent % _WATCH_EVERY == 0:
+                    future.add_done_callback(partial(on_stored, loop.time()))
+                if sent % _PAUSE_EVERY == 0:
                     await producer.ready()
         await producer.flush()
-        published.acknowledge(unwatched)
-
-
-class _Watched:
-    """Stands for the _WATCH_EVERY records up to its own."""
-
-    __slots__ = ("_acknowledgements", "_loop", "_published", "_sent_at")
-
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        acknowledgements: Acknowledgements,
-        published: Published,
-    ) -> None:
-        self._loop = loop
-        self._acknowledgements = acknowledgements
-        self._published = published
-        self._sent_at = loop.time()
-
-    def __call__(self, future: RecordFuture) -> None:
-        if future.exception() is None:  # else flush raises it
-            partition = future.result().partition
-            self._acknowledgements.add(partition, sent_at=self._sent_at, now=self._loop.time())
-            self._published.acknowledge(_WATCH_EVERY)
+        published.acknowledge(sent % _WATCH_EVERY)

@@ -14,16 +14,19 @@ import uvloop
 from rich.console import Console
 
 from cluster.tasks import TaskGroup
-from node.cli.demo.display import Display, Figures, result_table
+from node.base.background.timing import every
+from node.base.rpc.call import Deadline
+from node.cli.demo.display import Display, result_table
+from node.cli.demo.errors import DemoFailed, within
 from node.cli.demo.follow import Follower, OffsetsWrong
-from node.cli.demo.kills import REPLICATION_FACTOR, DemoFailed, Kills, within
+from node.cli.demo.kills import REPLICATION_FACTOR, Kills
 from node.cli.demo.outage import Acknowledgements
 from node.cli.demo.publish import PRODUCERS, Published, publish
 from node.cli.demo.results import Results, all_is_good
-from node.cli.demo.source import Source, SourceTooSmall, read_standard_library
+from node.cli.demo.source import Source, read_standard_library
 from node.cli.demo.verify import compare
 from node.cli.demo.worker import PARTITIONS, SUBSCRIPTION, TOPIC
-from node.cli.demo.workers import WORKERS, WorkerFailed, Workers
+from node.cli.demo.workers import WORKERS, Workers
 from node.local_cluster import LocalCluster
 from node.local_node import NodeEnded
 from quorumq import Client, connect
@@ -54,7 +57,7 @@ class Demo:
     published_s: float = 0.0
 
     async def run(self) -> Results:
-        """Raises DemoFailed, OffsetsWrong, WorkerFailed, QuorumqError."""
+        """Raises DemoFailed, OffsetsWrong, QuorumqError."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         async with TaskGroup("demo") as background:
@@ -108,17 +111,16 @@ class Demo:
 
     async def _unsettled(self) -> int:
         """Records that the two subscriptions have left, once there are none or the time is up."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _CONSUMED_S
+        deadline = Deadline(_CONSUMED_S)
         while True:
             count = 0
             for name in (STREAM, SUBSCRIPTION):
                 told = await self.client.admin.describe_subscription(TOPIC, name)
                 for at in told.partitions:
                     count += at.backlog_records + at.leased_records + at.dead_lettering_records
-            if not count or loop.time() > deadline:
+            if not count or not deadline.left_s():
                 return count
-            await asyncio.sleep(_ASK_EVERY_S)  # nodes announce no such thing
+            await asyncio.sleep(_ASK_EVERY_S)
 
     async def _dead_letters(self) -> list[bytes | None]:
         async with self.client.reader(DEAD_LETTERS, start="earliest", follow=False) as reader:
@@ -126,19 +128,12 @@ class Demo:
 
     async def _show(self, began: float) -> None:
         loop = asyncio.get_running_loop()
-        while True:
+        async for _ in every(self.display.every_s, at_once=True):
             acknowledged = self.published.acknowledged
             seconds = self.published_s or loop.time() - began
-            self.display.show(
-                Figures(
-                    published=acknowledged,
-                    read=self.follower.count,
-                    processed=self.workers.finished_count(),
-                    records_per_s=acknowledged / seconds if seconds else 0.0,
-                    phase=self.phase,
-                )
-            )
-            await asyncio.sleep(self.display.every_s)
+            rate = acknowledged / seconds if seconds else 0.0
+            processed = self.workers.finished_count()
+            self.display.show(acknowledged, self.follower.count, processed, rate, self.phase)
 
 
 async def run(console: Console) -> bool:
@@ -205,15 +200,7 @@ def main() -> int:
         return 130
     except TimeoutError:
         return _failed(console, f"not done within {_DEADLINE_S:.0f} s")
-    except (
-        DemoFailed,
-        NodeEnded,
-        OffsetsWrong,
-        QuorumqError,
-        SourceTooSmall,
-        WorkerFailed,
-        OSError,
-    ) as error:
+    except (DemoFailed, NodeEnded, OffsetsWrong, QuorumqError, OSError) as error:
         return _failed(console, str(error), notes=getattr(error, "__notes__", ()))
     return 0 if good else 1
 

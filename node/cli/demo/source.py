@@ -9,14 +9,12 @@ import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.cli.demo.errors import DemoFailed
+
 RECORDS_MIN = 300_000
 POISON_KEY = b"poison"
 POISON = [b"poison %d\n" % number for number in range(10)]
 _NOT_STANDARD = ("site-packages", "dist-packages", "__pycache__")
-
-
-class SourceTooSmall(Exception):
-    """This Python came without (most of) its source files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,9 +26,6 @@ class Source:
     modules: dict[bytes, list[bytes]]
     records: int
     bytes: int
-
-    def content_hash(self) -> str:
-        return content_hash(self.modules)
 
 
 def content_hash(modules: dict[bytes, list[bytes]]) -> str:
@@ -44,7 +39,7 @@ def content_hash(modules: dict[bytes, list[bytes]]) -> str:
 
 
 def read_standard_library() -> Source:
-    """Raises SourceTooSmall."""
+    """Raises DemoFailed."""
     root = Path(sysconfig.get_paths()["stdlib"])
     modules: dict[bytes, list[bytes]] = {}
     records = size = 0
@@ -54,18 +49,14 @@ def read_standard_library() -> Source:
             if not name.endswith(".py"):
                 continue
             path = Path(folder) / name
-            content = path.read_bytes()
-            lines = content.split(b"\n")
-            last = lines.pop()
-            lines = [line + b"\n" for line in lines]
-            if last:
-                lines.append(last)
+            with path.open("rb") as file:
+                lines = file.readlines()
             if lines:
                 modules[_module_name(path.relative_to(root))] = lines
                 records += len(lines)
-                size += len(content)
+                size += sum(map(len, lines))
     if records < RECORDS_MIN:
-        raise SourceTooSmall(
+        raise DemoFailed(
             f"{root} has {records} lines of Python, and {RECORDS_MIN} are needed: this Python came"
             " without the sources of its standard library"
         )

@@ -1,4 +1,4 @@
-"""What was read against what was to be published: nothing is taken from the producers' word."""
+"""Compares what was read with the source, without relying on what the producers report."""
 
 from __future__ import annotations
 
@@ -27,18 +27,15 @@ def compare(source: Source, read: dict[bytes, list[bytes]]) -> Verdict:
         expected, seen = source.modules.get(key, []), read.get(key, [])
         if expected == seen:
             continue
-        missing, surplus = Counter(expected), Counter(seen)
-        missing.subtract(seen)
-        surplus.subtract(expected)
-        lost += sum((+missing).values())
-        duplicated += sum((+surplus).values())
+        lost += (Counter(expected) - Counter(seen)).total()
+        duplicated += (Counter(seen) - Counter(expected)).total()
         out_of_order += _misplaced(expected, seen)
     return Verdict(
         read=sum(map(len, read.values())),
         lost=lost,
         duplicated=duplicated,
         out_of_order=out_of_order,
-        source_hash=source.content_hash(),
+        source_hash=content_hash(source.modules),
         read_hash=content_hash(read),
     )
 

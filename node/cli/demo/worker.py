@@ -24,12 +24,11 @@ SUBSCRIPTION = "workers"
 PARTITIONS = 6
 SESSION_TIMEOUT_MS = 6_000  # others get what a killed worker held after this time
 WINDOW_RECORDS = 5_000  # the work is light
-WINDOW_RECORDS = 5_000  # the work is light
 _RETRIED_EVERY = 1_000  # offsets: the first attempt at one of so many fails
 
 
 def process(record: ConsumedRecord, tally: Tally) -> None:
-    """Written down first: who is killed in between has done it and could not say so."""
+    """Updates the tally before settling, so that a kill in between shows as repeated work."""
     if record.offset % _RETRIED_EVERY == 0 and not record.failed_attempts:
         tally.retried[record.partition][record.offset] += 1
         record.retry(delay_ms=100, reason="the first attempt at this record always fails")

@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 import sys
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
+from node.cli.demo.errors import DemoFailed, within
 from node.cli.demo.tally import Tally, Work, judge
 from node.cli.demo.worker import PARTITIONS
 
 WORKERS = 3
 _STOP_S = 20.0
-
-
-class WorkerFailed(Exception):
-    """A worker ended by itself."""
 
 
 class Workers:
@@ -43,12 +39,7 @@ class Workers:
             )
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_error: object) -> None:
         for process in self._processes.values():
             if process.returncode is None:
                 process.kill()
@@ -66,18 +57,14 @@ class Workers:
         return self.killed
 
     async def stop(self) -> Work:
-        """The others say what they have done, and end. Raises WorkerFailed."""
+        """Stops the surviving workers, and adds up the tallies. Raises DemoFailed."""
         for name, process in self._processes.items():
             if name == self.killed:
                 continue
             assert process.stdin is not None
             process.stdin.close()
-            try:
-                async with asyncio.timeout(_STOP_S):
-                    code = await process.wait()
-            except TimeoutError:
-                raise WorkerFailed(f"{name} did not end within {_STOP_S:.0f} s") from None
-            if code:
-                raise WorkerFailed(f"{name} ended with exit code {code}")
+            await within(_STOP_S, process.wait(), f"{name} did not end")
+            if code := process.returncode:
+                raise DemoFailed(f"{name} ended with exit code {code}")
         survivors = [tally for name, tally in self._tallies.items() if name != self.killed]
         return judge(survivors, [self._tallies[self.killed]] if self.killed else [])

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms, parse_number
 from node.cli.framework.output import enum_name
-from node.cli.framework.session import parse_pairs
+from node.cli.framework.session import pairs_option, parse_pairs
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -20,12 +20,8 @@ _YES_OR_NO = {"yes": True, "true": True, "no": False, "false": False}
 
 def config_option(config: type[Message]) -> Callable[[F], F]:
     names = ", ".join(field.name for field in config.DESCRIPTOR.fields)
-    return click.option(
-        "--config",
-        "more",
-        multiple=True,
-        metavar="NAME=VALUE",
-        help=f"Set a setting by name. Can be repeated. Settings: {names}.",
+    return pairs_option(
+        "--config", "more", help=f"Set a setting by name. Can be repeated. Settings: {names}."
     )
 
 

@@ -67,9 +67,7 @@ def load() -> Contexts:
         return _parse(json.loads(read_text("the file", path).strip() or "{}"), path.parent)
     except (ValueError, RecursionError) as error:
         message = f"{path}: {error}. Correct or delete the file"
-        raise failures.CommandFailed(
-            "BAD_CONTEXT_FILE", message, exit_code=failures.USAGE
-        ) from None
+        raise failures.CommandFailed("BAD_CONTEXT_FILE", message) from None
 
 
 @contextmanager
@@ -115,7 +113,7 @@ def write_private(path: Path, text: str) -> None:
 
 def _not_written(path: Path, error: OSError) -> failures.CommandFailed:
     message = f"cannot write {path}: {error.strerror}"
-    return failures.CommandFailed("OUTPUT_FAILED", message, exit_code=failures.OTHER)
+    return failures.CommandFailed("OUTPUT_FAILED", message)
 
 
 def _parse(document: object, directory: Path) -> Contexts:

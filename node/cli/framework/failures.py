@@ -27,26 +27,25 @@ UNAVAILABLE = 5
 OUTCOME_UNKNOWN = 6
 INTERRUPTED = 130
 
-_OF_REASON = {
-    "NO_LEADER": UNAVAILABLE,
-    "NODE_DRAINING": UNAVAILABLE,
-    "DISK_FULL": UNAVAILABLE,
-    "NOT_LEADER": UNAVAILABLE,
-    "THROTTLED": UNAVAILABLE,
-    "WINDOW_EXCEEDED": UNAVAILABLE,
-    "UNAVAILABLE": UNAVAILABLE,
-    "TIMEOUT": UNAVAILABLE,
-    "OUTCOME_UNKNOWN": OUTCOME_UNKNOWN,
-    "UNSPECIFIED": OUTCOME_UNKNOWN,
-    "INTERNAL": OTHER,
-    "CORRUPT": OTHER,
+# These are the reasons of errors.proto, without their prefix, and those of the commands themselves.
+_REASONS = {
+    OTHER: (
+        *("INTERNAL", "CORRUPT", "INPUT_FAILED", "OUTPUT_FAILED", "NOT_STARTED", "CLUSTER"),
+        *("STORE_FAILED", "BACKUP_DAMAGED"),
+    ),
+    USAGE: ("USAGE", "CONFIG", "BAD_INPUT", "BAD_CONTEXT_FILE"),
+    UNAVAILABLE: (
+        *("NO_LEADER", "NODE_DRAINING", "DISK_FULL", "NOT_LEADER", "THROTTLED", "WINDOW_EXCEEDED"),
+        *("UNAVAILABLE", "TIMEOUT", "STORE_LOCKED"),
+    ),
+    OUTCOME_UNKNOWN: ("OUTCOME_UNKNOWN", "UNSPECIFIED"),
 }
 
 
 def exit_code_of(reason: str) -> int:
-    """Returns the exit code for a reason of errors.proto, given without its prefix REASON_."""
-    if reason in _OF_REASON:
-        return _OF_REASON[reason]
+    for exit_code, reasons in _REASONS.items():
+        if reason in reasons:
+            return exit_code
     return NOT_FOUND if reason.endswith("_NOT_FOUND") else REFUSED
 
 
@@ -62,7 +61,7 @@ class CommandFailed(Exception):
 
 def bad_input(message: str) -> CommandFailed:
     """Returns the error for input that cannot be turned into records."""
-    return CommandFailed("BAD_INPUT", message, exit_code=USAGE)
+    return CommandFailed("BAD_INPUT", message)
 
 
 def tell(reason: str, message: str) -> None:

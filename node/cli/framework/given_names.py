@@ -10,7 +10,7 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
@@ -19,6 +19,8 @@ from node.cli.framework.output import FIND_HASHED_NAME
 from node.cli.framework.session import run
 from node.store.metadata.topics.model import TRANSACTIONS_TOPIC, is_short_name
 from quorumq import Client, QuorumqError
+
+T = TypeVar("T")
 
 QUEUE_SUBSCRIPTION = "queue"
 
@@ -173,18 +175,17 @@ def _place_of_queue(
 ) -> dict[str, str] | None:
     """Finds a queue that is not stored under its own name, such as that of a virtual topic."""
 
-    async def find(client: Client) -> str | None:
+    async def find(client: Client) -> dict[str, str] | None:
         for namespace, name in _places(typed):
             for one in await client.routing.list_queues(namespace=namespace, prefix=name):
                 if one.name == name and one.topic:
-                    return f"{one.topic} {one.subscription}"
+                    return {"topic": one.topic, "subscription": one.subscription}
         return None
 
     is_missing = failure.reason in ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
     if is_missing and "topic" in given and _is_subscription_implied(given):
         with suppress(failures.CommandFailed):
-            if found := _look_up(find):
-                return dict(zip(("topic", "subscription"), found.split(), strict=True))
+            return _look_up(find)
     return None
 
 
@@ -251,10 +252,10 @@ def _is_loop_running() -> bool:
     return True
 
 
-def _look_up(ask: Callable[[Client], Awaitable[str | None]]) -> str | None:
+def _look_up(ask: Callable[[Client], Awaitable[T]]) -> T | None:
     """Raises CommandFailed if it cannot connect. The command itself reports any other trouble."""
 
-    async def work(client: Client) -> str | None:
+    async def work(client: Client) -> T | None:
         with suppress(QuorumqError, TimeoutError):
             async with asyncio.timeout(_LOOKUP_S):
                 return await ask(client)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import click
 
 from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms
 
+F = TypeVar("F", bound=Callable[..., Any])
+
 
 class FiniteRange(click.FloatRange):
-    """click takes `inf` where there is no upper end, and `nan` in every range."""
+    """Rejects `inf` and `nan`, which click would accept."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         number = super().convert(value, param, ctx)
@@ -34,8 +37,7 @@ class Seconds(FiniteRange):
 
 
 class _IntegerWithUnit(click.IntRange):
-    def _parse(self, value: str) -> int:
-        raise NotImplementedError
+    _parse: Callable[[str], int]
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         try:
@@ -52,15 +54,19 @@ class Milliseconds(_IntegerWithUnit):
     """A duration in milliseconds, written as a plain number or with a unit."""
 
     name = "duration"
-
-    def _parse(self, value: str) -> int:
-        return parse_duration_ms(0)(value)
+    _parse = staticmethod(parse_duration_ms(0))
 
 
 class ByteSize(_IntegerWithUnit):
     """A size in bytes, written as a plain number or with a unit."""
 
     name = "size"
+    _parse = staticmethod(parse_bytes(0))
 
-    def _parse(self, value: str) -> int:
-        return parse_bytes(0)(value)
+
+def limit_option(
+    flag: str, *, default: int, help: str, most: int | None = None
+) -> Callable[[F], F]:
+    """Returns an option for a positive number, whose default appears in the help."""
+    kind = click.IntRange(1, most)
+    return click.option(flag, type=kind, default=default, show_default=True, help=help)

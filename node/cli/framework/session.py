@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -84,9 +85,7 @@ def run(
     except QuorumqError as error:
         raise failed(error, changes=changes) from error
     except ValueError as error:  # an endpoint or a name that the library refuses itself
-        raise failures.CommandFailed(
-            "USAGE", with_flags(str(error)), exit_code=failures.USAGE
-        ) from error
+        raise failures.CommandFailed("USAGE", with_flags(str(error))) from error
 
 
 @contextmanager
@@ -135,6 +134,9 @@ def confirm(yes: bool, doing: str, question: str) -> None:
         if not sys.stdin.isatty():
             raise click.UsageError(f"{doing} without a terminal needs --yes")
         click.confirm(shown_name(question), abort=True, err=True)
+
+
+pairs_option = partial(click.option, multiple=True, metavar="NAME=VALUE")
 
 
 def parse_pairs(pairs: tuple[str, ...], *, option: str) -> list[tuple[str, str]]:

@@ -61,5 +61,4 @@ class _Output(io.FileIO):
             raise failures.CommandFailed(
                 "OUTPUT_FAILED",
                 f"standard output cannot be written, and is not complete: {error.strerror}",
-                exit_code=failures.OTHER,
             ) from None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from dataclasses import dataclass, field
 from typing import Any
 
 import click
@@ -22,7 +23,7 @@ from quorumq.v1 import admin_pb2 as pb
 RETRY = 75  # EX_TEMPFAIL of sysexits.h
 _CANNOT_EXECUTE = 126  # A shell also returns this for "Argument list too long".
 _CAN_NOT_RUN = (_CANNOT_EXECUTE, 127)  # what a shell says of a command that is not there
-_SIGNALLED = range(129, 193)  # as a shell tells it
+_SIGNALLED = range(129, 193)  # A shell reports signal N as 128 + N.
 _RECORDS_AT_ONCE = 500
 _STUCK_S = 30.0  # a consumer notices after 20 that its node hangs, and asks another one
 _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not take so long
@@ -134,17 +135,15 @@ def _check_exec(executed: str | None, ack: str) -> None:
         raise click.UsageError("--exec is empty")
 
 
+@dataclass(eq=False)
 class Ending:
-    """When to end, and whether all is done then. `idle_s`: without a record; None = never."""
+    """Decides when an idle consumer stops. If `idle_s` is None, it never does."""
 
-    def __init__(
-        self, client: Client, consumer: Consumer, *, idle_s: float | None, timeout_s: float
-    ) -> None:
-        self.idle_s = idle_s
-        self._client = client
-        self._consumer = consumer
-        self._timeout_s = timeout_s
-        self._stuck_s = 0.0
+    client: Client
+    consumer: Consumer
+    idle_s: float | None
+    timeout_s: float
+    _stuck_s: float = 0.0
 
     def record_came(self) -> None:
         self._stuck_s = 0.0
@@ -153,8 +152,8 @@ class Ending:
         """No record came for `idle_s`. False if one should have: the node that this consumer is
         connected to may hang. Raises CommandFailed if records may be left."""
         await self.settle()
-        topic, subscription = self._consumer.topic, self._consumer.subscription
-        described = await self._client.admin.describe_subscription(topic, subscription)
+        topic, subscription = self.consumer.topic, self.consumer.subscription
+        described = await self.client.admin.describe_subscription(topic, subscription)
         silent = [row for row in described.partitions if row.HasField("error")]
         if silent:
             told = from_message(silent[0].error)
@@ -171,22 +170,22 @@ class Ending:
         )
         if not waiting or described.subscription.config.kind != pb.SUBSCRIPTION_KIND_QUEUE:
             return True
-        if self._consumer.selector:
+        if self.consumer.selector:
             unleased = [row.partition for row in described.partitions if not row.leased_records]
             if not await self._has_selected_record(unleased):
                 return True
         self._stuck_s += self.idle_s or 0.0
         if self._stuck_s > _STUCK_S:
-            count = "selected" if self._consumer.selector else waiting
+            count = "selected" if self.consumer.selector else waiting
             text = f"{count} records of {topic} wait for {subscription}, but none of them came"
             raise failures.CommandFailed("TIMEOUT", text)
         return False
 
     async def _has_selected_record(self, partitions: list[int]) -> bool:
         """The backlog also counts the records that are left for other consumers."""
-        consumer = self._consumer
+        consumer = self.consumer
         for partition in partitions:
-            async for _ in self._client.admin.browse_records(
+            async for _ in self.client.admin.browse_records(
                 consumer.topic,
                 consumer.subscription,
                 partition=partition,
@@ -199,10 +198,10 @@ class Ending:
     async def settle(self) -> None:
         """Returns when the nodes know what is done. Raises CommandFailed."""
         try:
-            async with asyncio.timeout(self._timeout_s):
-                await self._consumer.flush()
+            async with asyncio.timeout(self.timeout_s):
+                await self.consumer.flush()
         except TimeoutError:
-            await self._consumer.close(timeout_ms=0)  # it would wait for the same
+            await self.consumer.close(timeout_ms=0)  # it would wait for the same
             text = "the last records are done, but no node has confirmed it: they may come again"
             raise failures.CommandFailed("OUTCOME_UNKNOWN", text) from None
 
@@ -217,7 +216,7 @@ async def _print(
             most = _RECORDS_AT_ONCE if left is None else min(left, _RECORDS_AT_ONCE)
             records = await consumer.getmany(most, timeout_ms=timeout_ms)
         except QuorumqError as error:
-            _tell(consumer, error)
+            _report(consumer, error)
             continue
         if not records:
             if consumer.stopped or await ending.is_idle():
@@ -232,61 +231,53 @@ async def _print(
     await ending.settle()
 
 
-def _tell(consumer: Consumer, error: QuorumqError) -> None:
-    """Of a record or a partition; the rest goes on. Raises what ends the consumer."""
+def _report(consumer: Consumer, error: QuorumqError) -> None:
+    """Prints an error of one record or partition. Raises one that has ended the consumer."""
     if consumer.failure is not None:
         raise error
     trouble = failed(error, changes=False)
     failures.tell(trouble.reason, trouble.message)
 
 
+@dataclass(eq=False)
 class Commands:
-    """One for each record."""
+    """Runs a shell command for each record, and settles the record by the exit code."""
 
-    def __init__(
-        self,
-        client: Client,
-        consumer: Consumer,
-        command: str,
-        count: int | None,
-        *,
-        ending: Ending,
-    ) -> None:
-        self._client = client
-        self._consumer = consumer
-        self._command = command
-        self._count = count
-        self._ending = ending
-        self._begun = self._running = 0
-        self._changed = asyncio.Event()
-        self._failure: failures.CommandFailed | None = None
-        self._has_dead_letters: bool | None = None  # not known yet
+    client: Client
+    consumer: Consumer
+    command: str
+    count: int | None
+    ending: Ending
+    _begun: int = 0
+    _running: int = 0
+    _changed: asyncio.Event = field(default_factory=asyncio.Event)
+    _failure: failures.CommandFailed | None = None
+    _has_dead_letters: bool | None = None  # It is looked up when first needed.
 
     async def run(self, concurrency: int) -> None:
         """Raises CommandFailed where the command can not be run."""
         async with TaskGroup("commands") as tasks:
             tasks.start(self._stop_when_idle(), name="idle")
-            await self._consumer.run(self._handle, concurrency=concurrency, on_error=self._on_error)
+            await self.consumer.run(self._handle, concurrency=concurrency, on_error=self._on_error)
             tasks.cancel()
         if self._failure is not None:
             raise self._failure
-        await self._ending.settle()
+        await self.ending.settle()
 
     async def _handle(self, record: ConsumedRecord) -> None:
         self._begun += 1
-        if self._begun == self._count:
-            self._consumer.stop()
+        if self._begun == self.count:
+            self.consumer.stop()
         self._running += 1
         self._changed.set()
         try:
-            exit_code = await execute(self._command, record)
+            exit_code = await execute(self.command, record)
             may_be_too_large = exit_code == _CANNOT_EXECUTE and may_overflow_arguments(record)
             if may_be_too_large and not record.held.lease_id:
                 exit_code = await self._retry_or_skip(record)
         except OSError as error:  # this machine's trouble, not the record's
-            text = f"no process can be started for {self._command!r}: {error}"
-            failure = failures.CommandFailed("NOT_STARTED", text, exit_code=failures.OTHER)
-            self._end(record, failure)
+            text = f"no process can be started for {self.command!r}: {error}"
+            self._end(record, "NOT_STARTED", text)
             return
         finally:
             self._running -= 1
@@ -299,8 +290,8 @@ class Commands:
             )
             record.retry(reason=f"exit code {exit_code}")
         elif exit_code in _CAN_NOT_RUN:
-            text = f"the shell can not run {self._command!r}: exit code {exit_code}"
-            self._end(record, failures.CommandFailed("USAGE", text, exit_code=failures.USAGE))
+            text = f"the shell can not run {self.command!r}: exit code {exit_code}"
+            self._end(record, "USAGE", text)
         elif exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED:
             record.retry(reason=f"exit code {exit_code}")
         elif exit_code:
@@ -311,16 +302,16 @@ class Commands:
                     f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
                     f" {error.message}. Exit code {RETRY} tries it again"
                 )
-                self._end(record, failures.CommandFailed(error.reason, text))
+                self._end(record, error.reason, text)
             else:
-                await self._tell_lost(record, exit_code)
+                await self._warn_if_discarded(record, exit_code)
 
     async def _retry_or_skip(self, record: ConsumedRecord) -> int:
         """Runs the command again for a stream record. Returns its exit code, or 0 to skip it.
 
         A stream has no attempt limit, so further retries would block the partition forever. The
         exit code alone cannot justify skipping: a script that is not executable has the same."""
-        exit_code, is_too_large = await execute_and_diagnose(self._command, record)
+        exit_code, is_too_large = await execute_and_diagnose(self.command, record)
         if exit_code != _CANNOT_EXECUTE or not is_too_large:
             return exit_code
         failures.warn(
@@ -329,11 +320,11 @@ class Commands:
         )
         return 0
 
-    async def _tell_lost(self, record: ConsumedRecord, exit_code: int) -> None:
-        """A command that has a bug ends with 1."""
-        topic, subscription = self._consumer.topic, self._consumer.subscription
+    async def _warn_if_discarded(self, record: ConsumedRecord, exit_code: int) -> None:
+        """Warns, because a mere bug in the command also leads here."""
+        topic, subscription = self.consumer.topic, self.consumer.subscription
         if self._has_dead_letters is None:
-            rows = await self._client.admin.list_subscriptions(topic)
+            rows = await self.client.admin.list_subscriptions(topic)
             named = [row.name for row in rows if row.config.dead_letter_topic]
             self._has_dead_letters = subscription in named
         if not self._has_dead_letters:
@@ -342,33 +333,33 @@ class Commands:
                 f" {subscription} has no dead-letter topic: the record does not come again"
             )
 
-    def _end(self, record: ConsumedRecord, failure: failures.CommandFailed) -> None:
-        """With the record given back."""
+    def _end(self, record: ConsumedRecord, reason: str, message: str) -> None:
+        """Releases the record, and stops the consumer with an error."""
         record.release()
-        self._failure = self._failure or failure
-        self._consumer.stop()
+        self._failure = self._failure or failures.CommandFailed(reason, message)
+        self.consumer.stop()
 
     def _on_error(self, record: ConsumedRecord | None, error: Exception) -> None:
         if isinstance(error, QuorumqError):
-            _tell(self._consumer, error)
+            _report(self.consumer, error)
         else:
             failures.tell(type(error).__name__, str(error))
 
     async def _stop_when_idle(self) -> None:
-        while self._ending.idle_s is not None:
+        while self.ending.idle_s is not None:
             self._changed.clear()
             try:
-                async with asyncio.timeout(None if self._running else self._ending.idle_s):
+                async with asyncio.timeout(None if self._running else self.ending.idle_s):
                     await self._changed.wait()
-                self._ending.record_came()
+                self.ending.record_came()
             except TimeoutError:
                 if await self._is_over():
-                    self._consumer.stop()
+                    self.consumer.stop()
                     return
 
     async def _is_over(self) -> bool:
         try:
-            return await self._ending.is_idle() and not self._running
+            return await self.ending.is_idle() and not self._running
         except QuorumqError as error:
             self._failure = failed(error, changes=False)
         except failures.CommandFailed as failure:

@@ -13,7 +13,8 @@ from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths,
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import as_dict, record_dict, shown_time
+from node.cli.framework.numbers import limit_option
+from node.cli.framework.output import as_dict, record_dict
 from node.cli.framework.session import (
     confirm,
     current_output,
@@ -35,7 +36,7 @@ _COLUMNS = (
     ("topic", "topic"),
     ("subscription", "subscription"),
     ("attempts", "attempts"),
-    ("given up", "last_at"),
+    ("given up", "last_at_ms"),
     ("reason", "reason"),
     ("key", "key"),
 )
@@ -44,7 +45,7 @@ _SUMMARY_COLUMNS = (
     ("topic", "source_topic"),
     ("subscription", "source_subscription"),
     ("reason", "reason"),
-    ("last", "last_at"),
+    ("last", "last_at_ms"),
     ("examples", "examples"),
 )
 _filters = options(
@@ -97,18 +98,12 @@ async def _warn_of_delays(client: Client, topic: str) -> bool:
 
 @command.command("list")
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
-@click.option(
-    "--count",
-    type=click.IntRange(1),
-    default=100,
-    show_default=True,
-    help="Maximum number of dead letters to show.",
-)
+@limit_option("--count", default=100, help="Maximum number of dead letters to show.")
 def list_letters(dead_letter_topic: str, count: int) -> None:
     """List unsettled dead letters with their source and failure reason."""
 
     async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
-        """Also, how many records are none: somebody produced them to this topic."""
+        """Returns the dead letters, and the number of other records in their topic."""
         await _warn_of_delays(client, dead_letter_topic)
         reader = partial(
             client.reader,
@@ -133,7 +128,6 @@ def list_letters(dead_letter_topic: str, count: int) -> None:
                         break
         return rows, others
 
-    output = current_output()
     rows, others = run(work)
     if others:
         ended = f". The search ended after {count} of them, see --count" if others == count else ""
@@ -141,11 +135,7 @@ def list_letters(dead_letter_topic: str, count: int) -> None:
             f"{dead_letter_topic} has records that are not dead letters,"
             f" `quorumq read {dead_letter_topic}` shows them{ended}"
         )
-    if output.form == "table":
-        for row in rows:
-            if "last_at_ms" in row:
-                row["last_at"] = shown_time(row.pop("last_at_ms"))
-    output.items(rows, _COLUMNS)
+    current_output().items(rows, _COLUMNS)
 
 
 async def _unsettled(
@@ -185,7 +175,7 @@ async def _read_all(reader: Reader, count: int) -> tuple[list[dict[str, Any]], i
 
 
 def _letter_dict(record: Record) -> dict[str, Any] | None:
-    """What the broker noted stands beside the record's own fields. None: it is no dead letter."""
+    """Returns the record's fields with the broker's notes, or None if it is not a dead letter."""
     notes = {
         header.name.removeprefix(LETTER_PREFIX).replace("-", "_"): header.value
         for header in record.headers
@@ -219,11 +209,9 @@ def _death_notes(record: Record) -> dict[str, Any]:
 
 @command.command("summary")
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
-@click.option(
+@limit_option(
     "--max-records",
-    type=click.IntRange(1),
     default=200_000,
-    show_default=True,
     help="Stop at the end of the page that reaches this many records.",
 )
 @click.option("--page-token", default="", help="Continue the summary that printed this token.")
@@ -242,11 +230,7 @@ def summary(dead_letter_topic: str, max_records: int, page_token: str) -> None:
         output.one(as_dict(response))
         return
     rows = [
-        as_dict(group)
-        | {
-            "last_at": shown_time(group.last_at_ms),
-            "examples": [f"{one.partition}:{one.offset}" for one in group.examples[:3]],
-        }
+        as_dict(group) | {"examples": [f"{at.partition}:{at.offset}" for at in group.examples[:3]]}
         for group in response.groups
     ]
     output.items(rows, _SUMMARY_COLUMNS)

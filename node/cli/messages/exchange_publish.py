@@ -16,7 +16,7 @@ from node.cli.framework import failures, typed_pairs
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import enum_name
-from node.cli.framework.session import current_output, failed, run
+from node.cli.framework.session import current_output, failed, pairs_option, run
 from node.cli.messages.lines import lines
 from node.cli.messages.text_encoding import encoding_option
 from quorumq import Client, QuorumqError
@@ -36,13 +36,7 @@ _BATCH_BYTES = 256 << 10
 @click.option(
     "--routing-key", "subject", default="", help="Routing key of all messages. Default: empty."
 )
-@click.option(
-    "--header",
-    "headers",
-    multiple=True,
-    metavar="NAME=VALUE",
-    help=f"Add a header to all messages. {typed_pairs.HELP}",
-)
+@pairs_option("--header", "headers", help=f"Add a header to all messages. {typed_pairs.HELP}")
 @click.option(
     "--priority",
     type=click.IntRange(0, 9),

@@ -38,9 +38,7 @@ def _opened(path: str) -> BinaryIO:
     try:
         return open(path, "rb")
     except OSError as error:
-        raise failures.CommandFailed(
-            "USAGE", f"cannot read {path}: {error.strerror}", exit_code=failures.USAGE
-        ) from error
+        raise failures.CommandFailed("USAGE", f"cannot read {path}: {error.strerror}") from error
 
 
 async def _with_lf_endings(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -85,7 +83,7 @@ def _read(file: BinaryIO) -> bytes:
         return file.read(_CHUNK_BYTES)
     except OSError as error:
         text = f"the input cannot be read: {error.strerror}"
-        raise failures.CommandFailed("INPUT_FAILED", text, exit_code=failures.OTHER) from error
+        raise failures.CommandFailed("INPUT_FAILED", text) from error
 
 
 async def _chunks_of_input() -> AsyncIterator[bytes]:

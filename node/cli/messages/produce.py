@@ -24,6 +24,7 @@ from node.cli.framework.session import (
     current_settings,
     failed,
     options,
+    pairs_option,
     parse_pairs,
     run,
 )
@@ -177,13 +178,7 @@ _delivery = options(
     help="Take each line as a key, and send it without a value. This deletes the key from a"
     " compacted topic.",
 )
-@click.option(
-    "--header",
-    "headers",
-    multiple=True,
-    metavar="NAME=VALUE",
-    help="Add a header to all records. Can be repeated.",
-)
+@pairs_option("--header", "headers", help="Add a header to all records. Can be repeated.")
 @_delivery
 @click.option(
     "--partition",

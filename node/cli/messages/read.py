@@ -1,4 +1,4 @@
-"""`quorumq read`: records as they lie in the log, to the end or for ever."""
+"""`quorumq read`: prints the records of a topic without a subscription."""
 
 from __future__ import annotations
 
@@ -37,19 +37,17 @@ def parse_start(ctx: click.Context, param: click.Parameter, value: str) -> Start
         try:
             age_ms = parse_duration_ms(0)(value.partition("-")[2])
         except ValueRefused as error:
-            raise click.BadParameter(str(error), ctx, param) from None
+            raise click.BadParameter(str(error)) from None
         return Time(max(0, int(time.time() * 1000) - age_ms))
     try:
         moment = datetime.fromisoformat(value).timestamp()
     except ValueError:
         raise click.BadParameter(
             f"{value!r} is none of: earliest, latest, an offset, a time such as -1h,"
-            " 2026-01-31T12:00 (local) or 2026-01-31T12:00Z",
-            ctx,
-            param,
+            " 2026-01-31T12:00 (local) or 2026-01-31T12:00Z"
         ) from None
     if moment < 0:
-        raise click.BadParameter(f"{value!r} is before 1970", ctx, param)
+        raise click.BadParameter(f"{value!r} is before 1970")
     return Time(int(moment * 1000))
 
 
@@ -66,6 +64,9 @@ def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
         raise failures.CommandFailed(error.reason, f"{error.message}. {hint}") from error
 
 
+partitions_option = partial(
+    click.option, "--partition", "partitions", type=click.IntRange(0), multiple=True
+)
 start_option = partial(
     click.option,
     "--from",
@@ -81,13 +82,7 @@ start_option = partial(
 @click.command("read")
 @click.argument("topic", shell_complete=complete_topic)
 @start_option(default="earliest")
-@click.option(
-    "--partition",
-    "partitions",
-    type=click.IntRange(0),
-    multiple=True,
-    help="Read only this partition. Can be repeated.",
-)
+@partitions_option(help="Read only this partition. Can be repeated.")
 @click.option("--follow", is_flag=True, help="Wait for new records at the end.")
 @click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
 @click.option(
@@ -129,7 +124,7 @@ def command(
                 except (Corrupt, RecordTooLarge) as error:
                     trouble = failed(error, changes=False)
                     failures.tell(trouble.reason, trouble.message)
-                    batches = reader.batches()  # goes on behind it
+                    batches = reader.batches()  # This continues after the unreadable record.
                     continue
                 if batch is None:
                     break

@@ -11,9 +11,10 @@ from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.jms_bodies import readable_value
+from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
 from node.cli.framework.session import current_output, parse_place, run
-from node.cli.messages.read import parse_start
+from node.cli.messages.read import start_option
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
@@ -81,12 +82,9 @@ def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
     multiple=True,
     help="Show only records in this state. Can be repeated.",
 )
-@click.option(
-    "--from",
-    "start",
-    callback=parse_start,
+@start_option(
     default="earliest",
-    metavar="START",
+    show_default=False,
     help="Begin at an offset, an ISO 8601 time, or a relative time such as -1h.",
 )
 @click.option("--key", help="Show only records with this key.")
@@ -97,13 +95,7 @@ def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
     metavar="CONDITION",
     help="Show only records that match this SQL-92 condition on headers.",
 )
-@click.option(
-    "--count",
-    type=click.IntRange(1),
-    default=100,
-    show_default=True,
-    help="Show at most this many records.",
-)
+@limit_option("--count", default=100, help="Show at most this many records.")
 def browse(
     topic: str,
     subscription: str,

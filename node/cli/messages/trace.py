@@ -8,6 +8,7 @@ import click
 
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures
+from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import current_output, parse_place, run
 from node.cli.messages.trace_text import trace_lines
@@ -23,18 +24,10 @@ from quorumq.v1 import admin_pb2 as pb
 @click.option(
     "--subscription", shell_complete=complete_subscription, help="Show only this subscription."
 )
-@click.option(
-    "--count",
-    type=click.IntRange(1, 20),
-    default=5,
-    show_default=True,
-    help="Maximum number of matches.",
-)
-@click.option(
+@limit_option("--count", default=5, most=20, help="Maximum number of matches.")
+@limit_option(
     "--max-records",
-    type=click.IntRange(1),
     default=1_000_000,
-    show_default=True,
     help="Stop a search at the end of the page that reaches this many records.",
 )
 @click.option("--page-token", default="", help="Continue the search that printed this token.")

@@ -21,7 +21,6 @@ from node.cli.framework.session import (
     confirm,
     current_output,
     current_target,
-    options,
     run,
     yes_option,
 )
@@ -71,7 +70,7 @@ def _parse_endpoint(ctx: click.Context, param: click.Parameter, value: str) -> s
 _node_id = click.argument("node_id", type=click.IntRange(1, (1 << 31) - 1))
 
 
-@click.group("cluster", cls=CommandGroup)
+@click.group("cluster", cls=CommandGroup, commands=[set_aside.delete_command])
 def command() -> None:
     """Inspect and administer the cluster."""
 
@@ -124,7 +123,8 @@ def health(strict: bool) -> int:
     survive the failure of a node. They go to standard error.
     """
     cluster = run(lambda client: _seen(client, current_target()))
-    problems, seen_by = problems_of(cluster), _viewer(cluster)
+    problems = problems_of(cluster)
+    seen_by = cluster.controller.node_id or cluster.answering_node_id
     warnings = warnings_of(cluster)
     output = current_output()
     if output.form != "table":
@@ -185,14 +185,8 @@ async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterRe
         return None
 
 
-def _viewer(cluster: pb.GetClusterResponse) -> int:
-    if cluster.HasField("controller"):
-        return cluster.controller.node_id
-    return cluster.answering_node_id
-
-
 def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
-    """One line each; [] = all is well."""
+    """Returns one line for each reason why the cluster is unhealthy."""
     problems = []
     if not cluster.HasField("controller"):
         problems.append("the controller has no leader")
@@ -377,10 +371,9 @@ def add_node(node_id: int, peer_endpoint: str, wait: bool) -> None:
 def drain(node_id: int, cancel: bool, wait: bool) -> None:
     """Move all replicas and leaders off a node."""
     if cancel:
-        operation = run(lambda client: client.admin.drain_node(node_id, cancel=True))
-        show_operation(operation)
-        return
-    operate(lambda client: client.admin.drain_node(node_id), wait=wait)
+        show_operation(run(lambda client: client.admin.drain_node(node_id, cancel=True)))
+    else:
+        operate(lambda client: client.admin.drain_node(node_id), wait=wait)
 
 
 @command.command("remove-node")
@@ -425,10 +418,8 @@ def remove_node(node_id: int, force: bool, yes: bool, wait: bool) -> None:
 @command.command("move-replica")
 @click.argument("topic", shell_complete=complete_topic)
 @click.argument("partition", type=click.IntRange(0))
-@options(
-    click.option("--from", "from_node", type=int, required=True, help="Source node id."),
-    click.option("--to", "to_node", type=int, required=True, help="Destination node id."),
-)
+@click.option("--from", "from_node", type=int, required=True, help="Source node id.")
+@click.option("--to", "to_node", type=int, required=True, help="Destination node id.")
 @wait_option
 def move_replica(topic: str, partition: int, from_node: int, to_node: int, wait: bool) -> None:
     """Move a replica of PARTITION of TOPIC to another node."""
@@ -535,9 +526,8 @@ def _recover_all(lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool) -> No
         # A node that is only cut off from its peers could continue as a second cluster.
         nodes = [node for node in cluster.nodes if node.node_id in plan.lost]
         views = await asyncio.gather(*(_seen_through(target, n.client_endpoint) for n in nodes))
-        for view in views:
-            is_member = view is not None and view.cluster_id == cluster.cluster_id
-            if view is not None and is_member and view.answering_node_id in plan.lost:
+        for view in filter(None, views):
+            if view.cluster_id == cluster.cluster_id and view.answering_node_id in plan.lost:
                 raise failures.CommandFailed(
                     "OPERATION_CONFLICT",
                     f"node {view.answering_node_id} still answers clients: repair the network"
@@ -559,9 +549,6 @@ def _recover_all(lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool) -> No
     run(lambda client: recovery.carry_out(client, plan), changes=True)
     recovery.show_plan(output, plan, is_done=True)
     recovery.check_outcome(plan)
-
-
-command.add_command(set_aside.delete_command)
 
 
 @command.command("transfer-leader")

@@ -20,7 +20,7 @@ import uvloop
 from cluster.tasks import TaskGroup
 from node.base import config, startup
 from node.cli.framework import failures
-from node.cli.framework.session import parse_pairs
+from node.cli.framework.session import pairs_option, parse_pairs
 from node.cli.framework.standard_streams import OutputClosed
 from node.cli.nodes import dev_directory
 from node.cli.nodes.dev_directory import (
@@ -92,13 +92,7 @@ _NODE_ENVIRONMENT = {
     f" {STANDARD_PORTS['stomp_websocket_listen']}, and 10 higher on each further node; or from 180,"
     " 140 and 160 above another --port. Saved in --data-dir.",
 )
-@click.option(
-    "--set",
-    "settings",
-    multiple=True,
-    metavar="NAME=VALUE",
-    help="Override a setting on all nodes. Can be repeated.",
-)
+@pairs_option("--set", "settings", help="Override a setting on all nodes. Can be repeated.")
 def command(
     nodes: int | None,
     data_dir: Path | None,
@@ -122,11 +116,8 @@ def command(
                 port,
                 **features,
             )
-            for name in ("kafka", "amqp", "redis"):
-                if not getattr(layout, name):
-                    overrides.setdefault(f"{name}_listen", "")
-            if not layout.activemq:
-                for name in config.ACTIVEMQ_LISTENERS:
+            for name in ("kafka", "amqp", "redis", *config.ACTIVEMQ_LISTENERS):
+                if not getattr(layout, "activemq" if name in config.ACTIVEMQ_LISTENERS else name):
                     overrides.setdefault(f"{name}_listen", "")
             members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
             with _reserved_ports(layout, members):
@@ -164,7 +155,7 @@ def _define_node(
     try:
         config.load(settings)
     except config.ConfigError as error:
-        raise failures.CommandFailed("CONFIG", str(error), exit_code=failures.USAGE) from None
+        raise failures.CommandFailed("CONFIG", str(error)) from None
     return LocalNode(
         node_id=node_id, base_dir=directory, settings=settings, environment=_NODE_ENVIRONMENT
     )
@@ -182,7 +173,10 @@ def _reserved_ports(layout: DevLayout, nodes: list[LocalNode]) -> Iterator[None]
         for node_id in layout.node_ids:
             for port in layout.ports(node_id).values():
                 if owner := _reserve(port, locks):
-                    raise _port_in_use(port, owner)
+                    raise startup.PortInUse(
+                        f"127.0.0.1:{port} is in use by {owner}; stop it, or start a new cluster"
+                        " with --port"
+                    )
         for setting, node in itertools.product(OPTIONAL_PORT_OFFSETS, nodes):
             if setting not in node.settings:
                 port = layout.optional_port(setting, node.node_id)
@@ -206,14 +200,6 @@ def _reserve(port: int, locks: contextlib.ExitStack) -> str:
             return "another process"
         locks.push(attempt.pop_all())
     return ""
-
-
-def _port_in_use(port: int, owner: str) -> failures.CommandFailed:
-    return failures.CommandFailed(
-        startup.PortInUse.reason,
-        f"127.0.0.1:{port} is in use by {owner}; stop it, or start a new cluster with --port",
-        exit_code=startup.PortInUse.exit_code,
-    )
 
 
 class DevSupervisor:
@@ -286,9 +272,8 @@ class DevSupervisor:
         try:
             # Waiting concurrently detects a failed node while the others still wait for a quorum.
             async with asyncio.timeout(_READY_TIMEOUT_S), TaskGroup("startup") as tasks:
-                await asyncio.wait(
-                    [tasks.start(node.wait_ready(), name=str(node.node_id)) for node in self._nodes]
-                )
+                for node in self._nodes:
+                    tasks.start(node.wait_ready(), name=str(node.node_id))
         except NodeEnded as error:
             exited = [node for node in self._nodes if not node.is_running]
             raise _cluster_failure(str(error), exited) from error
@@ -397,4 +382,4 @@ def _cluster_failure(message: str, nodes: list[LocalNode]) -> failures.CommandFa
     """Prints the last log lines of `nodes`, which may be deleted next, and returns the error."""
     for node in nodes:
         print(node.last_words(), file=sys.stderr)
-    return failures.CommandFailed("CLUSTER", message, exit_code=failures.OTHER)
+    return failures.CommandFailed("CLUSTER", message)

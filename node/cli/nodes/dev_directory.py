@@ -41,6 +41,7 @@ STANDARD_PORTS = {
 # ActiveMQ's standard ports are adjacent, so those of the next node cannot be one higher.
 _STANDARD_PORT_STEPS = {f"{name}_listen": 10 for name in ACTIVEMQ_LISTENERS}
 PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
+_FEATURES = ("secure", "kafka", "amqp", "redis", "activemq")
 _LAYOUT_FILE = "dev.json"
 
 
@@ -89,15 +90,7 @@ def locked_directory(path: Path | None) -> Iterator[Path]:
 
 
 def resolve_layout(
-    directory: Path,
-    nodes: int | None,
-    port: int | None,
-    *,
-    secure: bool,
-    kafka: bool,
-    amqp: bool,
-    redis: bool = False,
-    activemq: bool = False,
+    directory: Path, nodes: int | None, port: int | None, **features: bool
 ) -> DevLayout:
     """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
 
@@ -108,19 +101,12 @@ def resolve_layout(
     if not path.exists():
         if (directory / "node-1").exists():
             raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
-        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka, amqp, redis, activemq)
+        return DevLayout(nodes or 1, port or DEFAULT_PORT, **features)
     try:
         fields = json.loads(path.read_bytes())
-        saved = DevLayout(
-            int(fields["nodes"]),
-            int(fields["port"]),
-            secure or bool(fields.get("secure")),
-            kafka or bool(fields.get("kafka")),
-            amqp or bool(fields.get("amqp")),
-            redis or bool(fields.get("redis")),
-            activemq or bool(fields.get("activemq")),
-        )
-    except (ValueError, KeyError, TypeError):
+        enabled = {name: bool(features.get(name) or fields.get(name)) for name in _FEATURES}
+        saved = DevLayout(int(fields["nodes"]), int(fields["port"]), **enabled)
+    except (ValueError, KeyError, TypeError, AttributeError):
         raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None
     for option, given, stored in (("--nodes", nodes, saved.nodes), ("--port", port, saved.port)):
         if given not in (None, stored):
@@ -158,4 +144,4 @@ def prepare_certificates(directory: Path, layout: DevLayout) -> None:
 
 
 def _rejected(message: str) -> failures.CommandFailed:
-    return failures.CommandFailed("CONFIG", message, exit_code=failures.USAGE)
+    return failures.CommandFailed("CONFIG", message)

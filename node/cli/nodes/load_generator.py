@@ -94,9 +94,8 @@ class LoadGenerator:
                 latencies.add(time.monotonic() - due)
 
         async with TaskGroup("senders") as tasks:
-            await asyncio.wait(
-                [tasks.start(send_batches(), name=str(i)) for i in range(profile.concurrency)]
-            )
+            for number in range(profile.concurrency):
+                tasks.start(send_batches(), name=str(number))
         elapsed_s = time.monotonic() - began
         return {
             "seconds": round(elapsed_s, 3),

@@ -10,9 +10,10 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import asdict, dataclass, field
 
+from node.base.background.timing import every
+from node.base.work.steps import slices
 from node.cli.framework.failures import OTHER, CommandFailed
 from node.cli.framework.output import Output
 from node.store.metadata.topics.model import TRANSACTIONS_TOPIC
@@ -94,10 +95,8 @@ def _lost_workers(node: pb.NodeInfo, lost_nodes: Collection[int]) -> dict[int, s
     """Returns the names of a surviving node's lost workers by id. Raises CommandFailed."""
     names = {}
     for worker in node.workers:
-        name, is_named = (
-            f"worker {worker.worker} of node {node.node_id}",
-            worker.member_id in lost_nodes,
-        )
+        name = f"worker {worker.worker} of node {node.node_id}"
+        is_named = worker.member_id in lost_nodes
         if is_named and not _is_silent(worker):
             raise CommandFailed("OPERATION_CONFLICT", f"{name} is running, not lost")
         if _is_silent(worker) and not is_named:
@@ -138,9 +137,7 @@ async def plan_recovery(
         if node.node_id not in silent:
             plan.worker_names |= _lost_workers(node, lost_nodes)
     plan.lost |= dict.fromkeys(plan.worker_names, "")
-    survivors = {node.node_id for node in cluster.nodes} - set(silent)
-    found = await _lost_partitions(client, survivors, silent, plan.salvaged)
-    plan.partitions, plan.unaffected_partitions = found
+    await _find_lost_partitions(client, cluster, plan)
     return plan
 
 
@@ -149,30 +146,30 @@ def _findings(node: pb.NodeInfo) -> list[str]:
     return [finding for one in latest.values() for finding in one.findings or [one.reason]]
 
 
-async def _lost_partitions(
-    client: Client, survivors: set[int], just_lost: Collection[int], salvaged: Collection[int]
-) -> tuple[list[LostPartition], int]:
-    """Returns the partitions that need recovery, and the number of the others."""
+async def _find_lost_partitions(
+    client: Client, cluster: pb.GetClusterResponse, plan: RecoveryPlan
+) -> None:
+    """Sets the plan's partitions that need recovery, and the number of the others."""
+    survivors = {node.node_id for node in cluster.nodes} - plan.lost.keys()
     # Before the first transaction, its metadata has an error and no partitions.
     names = [*(topic.name for topic in await client.admin.list_topics()), TRANSACTIONS_TOPIC]
     found, others = list[LostPartition](), 0
-    for first in range(0, len(names), _TOPICS_PER_REQUEST):
-        metadata = await client.admin.metadata(*names[first : first + _TOPICS_PER_REQUEST])
-        for topic in metadata.topics:
+    for part in slices(names, _TOPICS_PER_REQUEST):
+        for topic in (await client.admin.metadata(*part)).topics:
             for row in topic.partitions:
                 left = [n for n in row.replica_node_ids if n in survivors]
                 lost = [n for n in row.replica_node_ids if n not in survivors]
                 # A leader may not have noticed the loss yet. And since the replicas include those
                 # that do not vote, a partition without a leader is tried even if most survive.
-                is_doubtful = len(left) <= len(lost) and any(n in just_lost for n in lost)
-                intact = [n for n in left if n not in salvaged]
+                is_doubtful = len(left) <= len(lost) and any(n in plan.lost for n in lost)
+                intact = [n for n in left if n not in plan.salvaged]
                 is_doubtful |= intact != left and 2 * len(intact) <= len(row.replica_node_ids)
                 if row.leader.node_id in survivors and not is_doubtful:
                     others += 1
                 else:
                     outcome = RECOVER if left else GONE
                     found.append(LostPartition(topic.name, row.partition, lost, left, outcome))
-    return found, others
+    plan.partitions, plan.unaffected_partitions = found, others
 
 
 async def carry_out(client: Client, plan: RecoveryPlan) -> None:
@@ -194,9 +191,7 @@ async def carry_out(client: Client, plan: RecoveryPlan) -> None:
             await client.admin.remove_node(node_id, force=True)
             _report(f"removed {plan.name_of(node_id)}")
     # The recovered controller may know topics that the node behind the preview did not.
-    survivors = {node.node_id for node in (await client.admin.get_cluster()).nodes}
-    found = await _lost_partitions(client, survivors - plan.lost.keys(), plan.lost, plan.salvaged)
-    plan.partitions, plan.unaffected_partitions = found
+    await _find_lost_partitions(client, await client.admin.get_cluster(), plan)
     slots = asyncio.Semaphore(_AT_ONCE)
     wanted = [partition for partition in plan.partitions if partition.outcome == RECOVER]
     await asyncio.gather(*(_recover(client, partition, slots) for partition in wanted))
@@ -219,7 +214,7 @@ async def _await_catalogs(client: Client, lost: Collection[int]) -> None:
     """Waits until the nodes that had a salvaged catalog have the controller's instead."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_RESUMED_WITHIN_S):
-            while True:
+            async for _ in every(_POLL_S, at_once=True):
                 with contextlib.suppress(QuorumqError):
                     cluster = await client.admin.get_cluster()
                     nodes = [
@@ -229,7 +224,6 @@ async def _await_catalogs(client: Client, lost: Collection[int]) -> None:
                     ]
                     if cluster.HasField("controller") and all(n.has_current_catalog for n in nodes):
                         return
-                await asyncio.sleep(_POLL_S)
     raise CommandFailed("INCOMPLETE", "not all nodes follow the controller yet: try again")
 
 
@@ -263,7 +257,7 @@ def _report(text: str) -> None:
 
 def show_plan(output: Output, plan: RecoveryPlan, *, is_done: bool) -> None:
     """Prints the preview or the result."""
-    rows = [_row(partition) for partition in plan.partitions]
+    rows = [asdict(one) | {"error": one.error or None} for one in plan.partitions]
     if output.form != "table":
         output.one(
             {
@@ -279,10 +273,6 @@ def show_plan(output: Output, plan: RecoveryPlan, *, is_done: bool) -> None:
     if rows:
         output.items(rows, (*_COLUMNS, ("error", "error")) if plan.count(FAILED) else _COLUMNS)
     print("\n".join(_result(plan) if is_done else _preview(plan)))
-
-
-def _row(lost: LostPartition) -> dict[str, Any]:
-    return {key: getattr(lost, key) for _, key in _COLUMNS} | {"error": lost.error or None}
 
 
 def _preview(plan: RecoveryPlan) -> Sequence[str]:

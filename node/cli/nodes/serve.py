@@ -10,7 +10,7 @@ from typing import Any
 import click
 import uvloop
 
-from node.base import config, startup
+from node.base import config
 from node.cli.framework import failures, signals
 from node.server.observability import logs
 from node.server.workers.parent import die_with_parent
@@ -68,7 +68,7 @@ def command(config_file: Path | None, **flags: str | None) -> int:
     try:
         settings = config.load(flags, os.environ, config_file)
     except config.ConfigError as error:
-        raise failures.CommandFailed("CONFIG", str(error), exit_code=startup.EXIT_CONFIG) from None
+        raise failures.CommandFailed("CONFIG", str(error)) from None
     # Nothing is open until `run` has installed the handlers that stop the node gracefully.
     signals.succeed_on_signal()
     die_with_parent()

@@ -11,7 +11,7 @@ from node.cli.framework import failures, typed_pairs
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict, header_dict
-from node.cli.framework.session import current_output, options, run
+from node.cli.framework.session import current_output, options, pairs_option, run
 from quorumq.records import decoded_header
 
 _COLUMNS = (
@@ -35,11 +35,9 @@ _binding_parameters = options(
         default="",
         help="The key of a direct exchange, or the pattern of a topic exchange. Default: empty.",
     ),
-    click.option(
+    pairs_option(
         "--argument",
         "arguments",
-        multiple=True,
-        metavar="NAME=VALUE",
         help=f"What a headers exchange compares, and x-match=all or any. {typed_pairs.HELP}",
     ),
     namespace_option,

@@ -15,7 +15,7 @@ from node.cli.framework.namespaces import listed_namespace_option, namespace_opt
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict
 from node.cli.framework.quantities import shown_duration
-from node.cli.framework.session import current_output, options, run
+from node.cli.framework.session import current_output, options, pairs_option, run
 from quorumq.v1 import schedules_pb2 as pb
 
 _NUMBER_MAX = 2**53 - 1
@@ -67,13 +67,7 @@ _timing = options(
 )
 _record = options(
     click.option("--key", help="Key of the record. Default: none."),
-    click.option(
-        "--header",
-        "headers",
-        multiple=True,
-        metavar="NAME=VALUE",
-        help=f"Add a header to the record. {typed_pairs.HELP}",
-    ),
+    pairs_option("--header", "headers", help=f"Add a header to the record. {typed_pairs.HELP}"),
     click.option("--subject", default="", help="Subject, used by subscription filters."),
     click.option("--priority", type=click.IntRange(0, 9), default=0, help="Priority. Default: 0."),
     click.option(

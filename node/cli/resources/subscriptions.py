@@ -17,7 +17,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
-from node.cli.messages.read import one_start_for_all, parse_start, start_option
+from node.cli.messages.read import one_start_for_all, parse_start, partitions_option, start_option
 from quorumq import Client, QuorumqError, Start
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
@@ -86,13 +86,7 @@ _with_settings = options(
     ),
     config_option(pb.SubscriptionConfig),
 )
-only_partitions = click.option(
-    "--partition",
-    "partitions",
-    type=click.IntRange(0),
-    multiple=True,
-    help="Change only this partition. Can be repeated.",
-)
+only_partitions = partitions_option(help="Change only this partition. Can be repeated.")
 
 
 @click.group("subscription", cls=CommandGroup)
@@ -206,13 +200,9 @@ def seek(topic: str, subscription: str, start: Start, partitions: tuple[int, ...
     from that position on are delivered again, and earlier ones are skipped. Consumers lose their
     sessions and leases.
     """
-
-    async def work(client: Client) -> dict[int, int]:
-        where = dict.fromkeys(partitions, start) if partitions else start
-        return await client.admin.seek(topic, subscription, where)
-
+    where = dict.fromkeys(partitions, start) if partitions else start
     with one_start_for_all(partitions):
-        moved = run(work, changes=True)
+        moved = run(lambda client: client.admin.seek(topic, subscription, where), changes=True)
     rows = [{"partition": partition, "position": moved[partition]} for partition in sorted(moved)]
     columns = (("partition", "partition"), ("position", "position"))
     current_output().items(rows, columns)
@@ -258,11 +248,11 @@ def delete(topic: str, subscription: str, yes: bool) -> None:
 
 
 async def _check_dead_letter_topic(client: Client, wanted: dict[str, Any]) -> None:
-    """It may be created later, so the nodes take any name: also one that was mistyped."""
+    """Warns of a possible typo. The nodes accept any name, because the topic may follow later."""
     name = wanted.get("dead_letter_topic")
     if not name:
         return
-    with contextlib.suppress(QuorumqError):  # what was asked for is done, whatever comes of this
+    with contextlib.suppress(QuorumqError):  # The command itself has succeeded.
         (told,) = (await client.admin.metadata(name)).topics
         if told.error.reason == errors_pb2.REASON_TOPIC_NOT_FOUND:
             failures.warn(
@@ -271,10 +261,9 @@ async def _check_dead_letter_topic(client: Client, wanted: dict[str, Any]) -> No
 
 
 def partition_dict(partition: pb.SubscriptionPartition) -> dict[str, Any]:
-    row = as_dict(partition)
     if partition.HasField("error"):
         return {"partition": partition.partition, "error": partition.error.message}
-    return row
+    return as_dict(partition)
 
 
 def _subscription_dict(row: pb.SubscriptionInfo) -> dict[str, Any]:

@@ -26,16 +26,9 @@ _LIST_COLUMNS = (
     ("created", "created"),
     ("id", "topic_id"),
 )
-_PARTITION_COLUMNS = (
-    ("partition", "partition"),
-    ("leader", "leader"),
-    ("replicas (* in sync, ~ learner)", "replicas"),
-    ("earliest", "earliest_offset"),
-    ("latest", "latest_offset"),
-    ("records", "record_count"),
-    ("size", "stored_bytes"),
-    ("producers", "producer_count"),
-    ("error", "error"),
+_PARTITION_HEADINGS = (
+    *("partition", "leader", "replicas (* in sync, ~ learner)"),
+    *("earliest", "latest", "records", "size", "producers", "error"),
 )
 # Without a leader nothing else is known of a partition. A 0 there would look like lost records.
 _KNOWN_WITHOUT_LEADER = ("partition", "leader", "replicas", "recovered_at_ms", "error")
@@ -120,7 +113,7 @@ def describe(name: str) -> None:
         return
     output.one(_topic_dict(described.topic))
     rows = [partition_row(partition) for partition in described.partitions]
-    headings = [heading for heading, _ in _PARTITION_COLUMNS]
+    headings = list(_PARTITION_HEADINGS)
     if any(partition.open_transaction_count for partition in described.partitions):
         at = headings.index("latest")
         headings.insert(at, "stable")
@@ -248,7 +241,7 @@ def partition_dicts(described: pb.DescribeTopicResponse) -> list[dict[str, Any]]
 
 
 def partition_row(partition: pb.PartitionDescription) -> list[str]:
-    """For the table, as _PARTITION_COLUMNS say."""
+    """Returns one cell for each of _PARTITION_HEADINGS."""
     marks = []
     for replica in partition.replicas:
         learner = "~" if replica.role == pb.REPLICA_ROLE_LEARNER else ""

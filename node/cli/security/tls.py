@@ -39,16 +39,15 @@ def _parse_nodes(_: click.Context, __: click.Parameter, given: tuple[str, ...]) 
     return nodes
 
 
-def _directory_option(command: _Command) -> _Command:
-    return click.option(
-        "--dir",
-        "directory",
-        type=click.Path(file_okay=False, path_type=Path),
-        default="quorumq-tls",
-        show_default=True,
-        callback=lambda _, __, path: TlsDirectory(path.expanduser().absolute()),
-        help="Directory of the CA and the certificates.",
-    )(command)
+_directory_option = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="quorumq-tls",
+    show_default=True,
+    callback=lambda _, __, path: TlsDirectory(path.expanduser().absolute()),
+    help="Directory of the CA and the certificates.",
+)
 
 
 def _node_option(default: str) -> Callable[[_Command], _Command]:
@@ -82,7 +81,7 @@ def _reported() -> Iterator[None]:
     try:
         yield
     except (TlsFileError, ValueError) as error:
-        raise failures.CommandFailed("CONFIG", str(error), exit_code=failures.USAGE) from None
+        raise failures.CommandFailed("CONFIG", str(error)) from None
 
 
 def _show(files: tuple[Path, Path]) -> None:

@@ -9,7 +9,6 @@ from contextlib import aclosing
 from typing import Any
 
 import grpc
-import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from node.base.counters import NodeCounters
@@ -20,18 +19,17 @@ from node.base.rpc.methods import PRODUCE, PRODUCE_STREAM
 from node.base.work.runners import InputTurns
 from node.base.work.steps import Steps
 from node.protocols.grpc.legacy_clients import with_legacy_clients
+from node.protocols.grpc.origins import GrpcCall
 from node.protocols.grpc.request_size import LIST_ITEMS_MAX, check_request
 from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 
-# Of all that brings no records. gRPC knows one limit for all methods, so these are measured here.
+# This limits requests without records. It is checked here, because gRPC has only one limit.
 SMALL_REQUEST_BYTES_MAX = 2 << 20
 # A larger request waits for a turn, and above the second size it is counted before it is decoded.
 _QUICK_BYTES_MAX, _UNCOUNTED_BYTES_MAX = 16 << 10, 128 << 10
 _BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path, IMPORT_PARTITION.path)
 
 _QUIET_S = 0.05
-
-_Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class GrpcAdapter:
@@ -59,22 +57,17 @@ class GrpcAdapter:
         # Requests come as bytes and are decoded here. So what cannot be decoded gets a reason, and
         # gRPC does not keep the decoded request until its call ends.
         encode = handler.method.encode_response
-        match handler.method.kind:
-            # As a stream, a request is received only after its caller has been screened.
-            case Kind.UNARY if handler.screen is not None:
-                return grpc.stream_unary_rpc_method_handler(self._unary(handler), None, encode)
-            case Kind.SERVER_STREAM if handler.screen is not None:
-                return grpc.stream_stream_rpc_method_handler(
-                    self._server_stream(handler), None, encode
-                )
-            case Kind.UNARY:
-                return grpc.unary_unary_rpc_method_handler(self._unary(handler), None, encode)
-            case Kind.SERVER_STREAM:
-                return grpc.unary_stream_rpc_method_handler(
-                    self._server_stream(handler), None, encode
-                )
-            case Kind.BIDI_STREAM:
-                return grpc.stream_stream_rpc_method_handler(self._bidi(handler), None, encode)
+        kind = handler.method.kind
+        if kind is Kind.BIDI_STREAM:
+            return grpc.stream_stream_rpc_method_handler(self._bidi(handler), None, encode)
+        # As a stream, a request is received only after its caller has been screened.
+        if kind is Kind.UNARY and handler.screen is not None:
+            return grpc.stream_unary_rpc_method_handler(self._unary(handler), None, encode)
+        if kind is Kind.UNARY:
+            return grpc.unary_unary_rpc_method_handler(self._unary(handler), None, encode)
+        if handler.screen is not None:
+            return grpc.stream_stream_rpc_method_handler(self._server_stream(handler), None, encode)
+        return grpc.unary_stream_rpc_method_handler(self._server_stream(handler), None, encode)
 
     # A call is aborted when its handler's exception is forgotten, and so is the request. gRPC keeps
     # what `abort` raises in a cycle, with all that can be reached from there: refused requests of
@@ -83,7 +76,7 @@ class GrpcAdapter:
     def _unary(self, handler: Handler) -> Callable[..., Any]:
         function = handler.function
 
-        async def behaviour(request: Any, context: _Context) -> Any:
+        async def behaviour(request: Any, context: GrpcCall) -> Any:
             try:
                 self._admit(context)
                 return await function(await self._request(handler, request, context), context)
@@ -99,7 +92,7 @@ class GrpcAdapter:
     def _server_stream(self, handler: Handler) -> Callable[..., Any]:
         function = handler.function
 
-        async def behaviour(request: Any, context: _Context) -> None:
+        async def behaviour(request: Any, context: GrpcCall) -> None:
             try:
                 self._admit(context)
                 async with aclosing(
@@ -121,7 +114,7 @@ class GrpcAdapter:
     def _bidi(self, handler: Handler) -> Callable[..., Any]:
         method, function = handler.method, handler.function
 
-        async def behaviour(requests: AsyncIterator[bytes], context: _Context) -> None:
+        async def behaviour(requests: AsyncIterator[bytes], context: GrpcCall) -> None:
             try:
                 self._admit(context)
                 await function(self._all_decoded(method, requests), context)
@@ -134,7 +127,7 @@ class GrpcAdapter:
 
         return behaviour
 
-    async def _request(self, handler: Handler, request: Any, context: _Context) -> Any:
+    async def _request(self, handler: Handler, request: Any, context: GrpcCall) -> Any:
         """Returns the only request of a call, decoded. Raises RequestRefused."""
         if handler.screen is not None:
             await handler.screen(context)
@@ -168,7 +161,7 @@ class GrpcAdapter:
             seen = self._begun
             await asyncio.sleep(_QUIET_S)
 
-    def _admit(self, context: _Context) -> None:
+    def _admit(self, context: GrpcCall) -> None:
         """Counts a call, which the caller uncounts even if this rejects it."""
         self._begun += 1
         self._counters.calls_now += 1
@@ -188,7 +181,7 @@ class GrpcAdapter:
             )
 
     def _status_of(self, failure: Exception) -> CallFailed:
-        """A new one, which leads to nothing that the handler had."""
+        """Returns a new exception, which holds no reference to the handler's frames."""
         if not isinstance(failure, CallFailed):
             refused = refused_of(failure)
             self._counters.count_error(reason_of(refused.error))

@@ -8,8 +8,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import grpc.aio
-
 from node.api.admin.connections.calls import ClientActivity
 from node.api.auth.credentials import Credentials, parse_authorization
 from node.api.auth.options import AuthMode
@@ -20,13 +18,12 @@ from node.base.rpc import backup_methods
 from node.base.rpc import methods as opaque
 from node.base.rpc.call import Handler
 from node.protocols.grpc.ending import end_call
-from node.protocols.grpc.origins import OriginOf
+from node.protocols.grpc.origins import GrpcCall, OriginOf
 from quorumq import methods
 from quorumq.channel import Kind, Method
 
-_GrpcContext = grpc.aio.ServicerContext[Any, Any]
 _Table = list[tuple[Method[Any, Any], Callable[..., Any]]]
-ClientOf = Callable[[_GrpcContext], ClientActivity]
+ClientOf = Callable[[GrpcCall], ClientActivity]
 _NAMED_METHODS = [
     method
     for method in (*vars(methods).values(), *vars(backup_methods).values())
@@ -34,7 +31,7 @@ _NAMED_METHODS = [
 ]
 
 
-def unlisted_client(_call: _GrpcContext) -> ClientActivity:
+def unlisted_client(_call: GrpcCall) -> ClientActivity:
     """Serves a transport without connections, such as the simulator's."""
     return ClientActivity()
 
@@ -47,7 +44,7 @@ def grpc_handlers(api: BrokerApi, origin_of: OriginOf, client_of: ClientOf) -> d
     if api.callers.auth_mode is not AuthMode.REQUIRED:
         return handlers
 
-    async def screen(operation: str, call: _GrpcContext) -> None:
+    async def screen(operation: str, call: GrpcCall) -> None:
         """Keeps unknown callers from making the node buffer and decode their requests."""
         if not client_of(call).user:
             await api.callers.authenticate(operation, context_of(call))
@@ -75,7 +72,7 @@ def _messaging(api: BrokerApi) -> _Table:
 def _handler(
     method: Method[Any, Any],
     function: Callable[..., Any],
-    context_of: Callable[[_GrpcContext], RequestContext],
+    context_of: Callable[[GrpcCall], RequestContext],
 ) -> Handler:
     if method.kind is Kind.BIDI_STREAM:
         return Handler(
@@ -84,7 +81,7 @@ def _handler(
     return Handler(method, lambda request, call: function(request, context_of(call)))
 
 
-def _context(origin_of: OriginOf, client_of: ClientOf, call: _GrpcContext) -> RequestContext:
+def _context(origin_of: OriginOf, client_of: ClientOf, call: GrpcCall) -> RequestContext:
     remaining_s = call.time_remaining()
     return RequestContext(
         deadline=None if remaining_s is None else asyncio.get_running_loop().time() + remaining_s,
@@ -95,7 +92,7 @@ def _context(origin_of: OriginOf, client_of: ClientOf, call: _GrpcContext) -> Re
     )
 
 
-def _credentials(call: _GrpcContext) -> Credentials | None:
+def _credentials(call: GrpcCall) -> Credentials | None:
     for name, value in call.invocation_metadata() or ():
         if name == "authorization":
             return parse_authorization(str(value))

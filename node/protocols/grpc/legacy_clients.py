@@ -14,12 +14,11 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any
 
-import grpc.aio
-
 from node.base.rpc.call import Handler
-from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.errors import bad_request, ignoring
 from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.grpc import legacy_messages as messages
+from node.protocols.grpc.origins import GrpcCall
 from node.v1 import legacy_pb2 as legacy
 from node.v1 import wire_pb2 as wire
 from quorumq import methods
@@ -27,7 +26,6 @@ from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1 import admin_pb2
 from quorumq.v1 import messaging_pb2 as pb
 
-_Context = grpc.aio.ServicerContext[Any, Any]
 _SUBSCRIPTION_ID = re.compile(r"s[0-9a-f]+-")
 _AMBIGUOUS_START = (
     "is ambiguous: the client library of commit b8c6abc sends 'earliest' and 'latest' the way"
@@ -55,13 +53,13 @@ def with_legacy_clients(handlers: Mapping[str, Handler]) -> dict[str, Handler]:
     return wrapped
 
 
-def _may_be_legacy(context: _Context) -> bool:
+def _may_be_legacy(context: GrpcCall) -> bool:
     """The legacy library uses grpc.aio with its default user agent, and sends no cluster id."""
     headers = {name: value for name, value in context.invocation_metadata() or ()}
     return _is_asyncio(context) and CLUSTER_ID_HEADER not in headers
 
 
-def _is_asyncio(context: _Context) -> bool:
+def _is_asyncio(context: GrpcCall) -> bool:
     headers = {name: value for name, value in context.invocation_metadata() or ()}
     return str(headers.get("user-agent")).startswith("grpc-python-asyncio/")
 
@@ -72,20 +70,20 @@ class _LegacyService:
     def __init__(self, handlers: Mapping[str, Handler]) -> None:
         self._functions = {path: handler.function for path, handler in handlers.items()}
 
-    def read(self, request: pb.ReadRequest | legacy.LegacyReadRequest, context: _Context) -> Any:
+    def read(self, request: pb.ReadRequest | legacy.LegacyReadRequest, context: GrpcCall) -> Any:
         if isinstance(request, legacy.LegacyReadRequest):
             return self._read_legacy(messages.read_request(request), context)
         return self._functions[methods.READ.path](request, context)
 
     async def _read_legacy(
-        self, request: pb.ReadRequest, context: _Context
+        self, request: pb.ReadRequest, context: GrpcCall
     ) -> AsyncIterator[wire.ReadResponse]:
         async with aclosing(self._functions[methods.READ.path](request, context)) as responses:
             async for response in responses:
                 yield messages.read_response(response)
                 del response  # an idle stream would keep it in memory
 
-    async def commit(self, request: pb.CommitRequest, context: _Context) -> Any:
+    async def commit(self, request: pb.CommitRequest, context: GrpcCall) -> Any:
         # Position 0 of partition 0 is an empty message, which decodes as an empty id.
         has_empty_id = request.HasField("subscription_id") and not request.subscription_id
         if has_empty_id and request.topic_id and not request.positions and _may_be_legacy(context):
@@ -93,7 +91,7 @@ class _LegacyService:
             request.positions.add()
         return await self._functions[methods.COMMIT.path](request, context)
 
-    async def get_positions(self, request: pb.GetPositionsRequest, context: _Context) -> Any:
+    async def get_positions(self, request: pb.GetPositionsRequest, context: GrpcCall) -> Any:
         # Partitions 32 to 126 decode as a printable id.
         given = request.subscription_id
         is_list = given and given.isascii() and not _SUBSCRIPTION_ID.match(given)
@@ -102,7 +100,7 @@ class _LegacyService:
         return await self._functions[methods.GET_POSITIONS.path](request, context)
 
     async def create_subscription(
-        self, request: admin_pb2.CreateSubscriptionRequest, context: _Context
+        self, request: admin_pb2.CreateSubscriptionRequest, context: GrpcCall
     ) -> Any:
         old = legacy.LegacyStartPosition.FromString(request.start.SerializeToString())
         if old.HasField("time_ms"):
@@ -116,7 +114,7 @@ class _LegacyService:
             raise bad_request("start", _AMBIGUOUS_START)
         return await self._functions[methods.CREATE_SUBSCRIPTION.path](request, context)
 
-    async def get_metadata(self, request: admin_pb2.GetMetadataRequest, context: _Context) -> Any:
+    async def get_metadata(self, request: admin_pb2.GetMetadataRequest, context: GrpcCall) -> Any:
         """An open client of 0.1.0 fails on a newer slot map and on the leader of a partition that
         it does not know. One that starts later takes the map whatever its epoch is."""
         response = await self._functions[methods.GET_METADATA.path](request, context)
@@ -128,21 +126,18 @@ class _LegacyService:
         return response
 
     async def _exists(
-        self, request: admin_pb2.CreateSubscriptionRequest, context: _Context
+        self, request: admin_pb2.CreateSubscriptionRequest, context: GrpcCall
     ) -> bool:
         query = pb.GetPositionsRequest(
             topic=request.topic, subscription=request.name, partitions=[0]
         )
-        try:
+        with ignoring("SUBSCRIPTION_NOT_FOUND"):
             await self._functions[methods.GET_POSITIONS.path](query, context)
-        except RequestRefused as refused:
-            if refused.reason == "SUBSCRIPTION_NOT_FOUND":
-                return False
-            raise
-        return True
+            return True
+        return False
 
     async def produce_stream(
-        self, requests: AsyncIterator[ReceivedProduce], context: _Context
+        self, requests: AsyncIterator[ReceivedProduce], context: GrpcCall
     ) -> None:
         produce = self._functions[methods.PRODUCE_STREAM.path]
         if _may_be_legacy(context):
@@ -159,7 +154,7 @@ class _DualProduceStream:
     most programs that use generated stubs with unchanged responses.
     """
 
-    def __init__(self, requests: AsyncIterator[ReceivedProduce], context: _Context) -> None:
+    def __init__(self, requests: AsyncIterator[ReceivedProduce], context: GrpcCall) -> None:
         self._requests = requests
         self._context = context
         self._is_library: bool | None = None

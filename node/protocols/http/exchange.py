@@ -6,13 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from aiohttp import web
 
 from node.api.auth.credentials import Credentials
 from node.api.context import RequestContext
-from node.base.rpc.errors import RequestRefused
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.transfers import BodyTransfer
 
@@ -70,13 +69,3 @@ class JsonEndpoint:
     is_guarded: bool = True  # Requests from other origins are rejected.
     # This reinterprets the Authorization header.
     credentials: Callable[[Credentials | None], Credentials | None] | None = None
-
-
-class ForeignApi(Protocol):
-    """Describes another product's API on the same port, which routes and words errors itself."""
-
-    route: str  # an aiohttp pattern for all its paths
-
-    def endpoint_of(self, request: web.Request) -> JsonEndpoint: ...
-
-    def error_reply(self, request: web.Request, refused: RequestRefused) -> JsonReply: ...

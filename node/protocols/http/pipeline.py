@@ -18,9 +18,10 @@ from node.protocols.http import json_input
 from node.protocols.http.browser_guard import SECURITY_HEADERS, check_content_type
 from node.protocols.http.connection import client_of
 from node.protocols.http.errors import HttpRefused, error_headers, http_status
-from node.protocols.http.exchange import PREFIX, Exchange, ForeignApi, JsonEndpoint, JsonReply
+from node.protocols.http.exchange import PREFIX, Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_output import encode
 from node.protocols.http.proto_json import to_json
+from node.protocols.http.rabbitmq.routes import ManagementApi
 from node.protocols.http.request_parts import receive_body, request_context, timeout_s
 from node.protocols.http.server import HttpServer
 from node.protocols.http.sessions import BrowserSessions
@@ -36,7 +37,9 @@ _LARGE_REPLY_BYTES = 256 << 10
 class RequestPipeline:
     """Guards, serves, answers and counts requests."""
 
-    def __init__(self, server: HttpServer, sessions: BrowserSessions, foreign: ForeignApi) -> None:
+    def __init__(
+        self, server: HttpServer, sessions: BrowserSessions, foreign: ManagementApi
+    ) -> None:
         self._foreign = foreign
         self._foreign_route: object = None
         self._server = server
@@ -74,10 +77,8 @@ class RequestPipeline:
         if transport is None:
             raise asyncio.CancelledError  # aiohttp does the same for a connection lost later.
         endpoint, begun_at = self._endpoints.get(request.match_info.route), loop.time()
-        context, transfer = (
-            request_context(request, transport),
-            BodyTransfer(self._server.budget, transport),
-        )
+        context = request_context(request, transport)
+        transfer = BodyTransfer(self._server.budget, transport)
         await client_of(request).note_request(request, context)
         if is_foreign := request.match_info.route is self._foreign_route:
             endpoint = self._foreign.endpoint_of(request)
@@ -166,13 +167,12 @@ class RequestPipeline:
         self._counters.count_error(refused.reason)
         if foreign is not None:
             reply = self._foreign.error_reply(foreign, refused)
-            body = encode(reply.render())
-            return web.Response(status=reply.status, body=body, headers=headers | reply.headers)
-        return web.Response(
-            status=http_status(refused),
-            body=encode({"error": to_json(refused.error)}),
-            headers=headers | error_headers(refused.error),
-        )
+        else:
+            document = {"error": to_json(refused.error)}
+            reply = JsonReply(lambda: document, status=http_status(refused))
+            headers |= error_headers(refused.error)
+        body = encode(reply.render())
+        return web.Response(status=reply.status, body=body, headers=headers | reply.headers)
 
     async def _send(self, exchange: Exchange, response: web.StreamResponse) -> bool:
         """Returns whether the response was written before the connection ended."""

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import for_each
+from node.base.work.runners import WorkPace
+from node.base.work.steps import slices
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.plan import (
     EDIT_ADVICE,
@@ -32,9 +33,7 @@ from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
 
-T = TypeVar("T")
-
-_ITEMS_PER_TURN = 1_000
+_BINDING_US = 4
 _CALLS_MAX = 8  # at a time
 _CONFLICT_ADVICE = "Delete it and import again, or keep it as it is."
 # These concern one item. Any other error ends the import.
@@ -48,20 +47,17 @@ _ADVICE: dict[type[errors.QuorumqError], str] = {
 }
 _REFUSALS = tuple(_ADVICE)
 
+T = TypeVar("T")
+_ByName = dict[tuple[str, str], T]  # by namespace and name
 _Change = Callable[[], Awaitable[object]]
 
 
 class BrokerClient(Protocol):
     """Describes the part of `quorumq.Client` that an import uses."""
 
-    @property
-    def admin(self) -> Admin: ...
-
-    @property
-    def routing(self) -> Routing: ...
-
-    @property
-    def security(self) -> Security: ...
+    admin: Admin
+    routing: Routing
+    security: Security
 
 
 class TopologyImporter:
@@ -87,14 +83,8 @@ class TopologyImporter:
         self._usable.update(("queue", *key) for key in queues)
         for namespace in self._report.namespaces.values():
             self._usable.update(("exchange", namespace, name) for name in PREDECLARED)
-        await _together(
-            partial(self._exchange, one, exchanges.get((one.namespace, one.item.name)))
-            for one in self._plan.exchanges
-        )
-        await _together(
-            partial(self._queue, one, queues.get((one.namespace, one.item.name)))
-            for one in self._plan.queues
-        )
+        await for_each(self._plan.exchanges, partial(self._exchange, exchanges), _CALLS_MAX)
+        await for_each(self._plan.queues, partial(self._queue, queues), _CALLS_MAX)
         await self._bindings()
         if self._plan.users or self._plan.grants:
             await self._users()
@@ -117,8 +107,9 @@ class TopologyImporter:
         self._usable.discard((item.kind, namespace, item.name))
         self._report.skip(item, f"It exists with a different {field}.", _CONFLICT_ADVICE)
 
-    async def _exchange(self, planned: PlannedExchange, current: ExchangeConfig | None) -> None:
+    async def _exchange(self, existing: _ByName[ExchangeConfig], planned: PlannedExchange) -> None:
         item, namespace, config = planned
+        current = existing.get((namespace, item.name))
         wanted = _settings(config)
         if current is not None:
             present = _settings(current)
@@ -135,8 +126,9 @@ class TopologyImporter:
         if await self._change(item, "created" if current is None else "updated", declare):
             self._usable.add(("exchange", namespace, item.name))
 
-    async def _queue(self, planned: PlannedQueue, current: QueueInfo | None) -> None:
+    async def _queue(self, existing: _ByName[QueueInfo], planned: PlannedQueue) -> None:
         item, namespace, config, policy = planned
+        current = existing.get((namespace, item.name))
         if current is not None:
             try:
                 refuse_other_config(item.name, asked=config, current=current.config)
@@ -166,21 +158,21 @@ class TopologyImporter:
             self._topics_left += current is None
 
     async def _bindings(self) -> None:
+        pace = WorkPace()  # A node imports definitions too, and must keep serving.
         known = set()
-        async for binding in _in_turns(await self._routing.list_bindings()):
+        for binding in await self._routing.list_bindings():
+            await pace.spend(_BINDING_US)
             known.add(_identity(binding))
         new: dict[str, list[PlannedBinding]] = defaultdict(list)
-        async for planned in _in_turns(self._plan.bindings):
+        for planned in self._plan.bindings:
+            await pace.spend(_BINDING_US)
             if (identity := _identity(planned.binding)) in known:
                 self._report.count("binding", "unchanged")
             elif self._has_ends(planned):
                 known.add(identity)
                 new[planned.binding.namespace].append(planned)
-        await _together(
-            partial(self._bind, bindings[start : start + BINDINGS_PER_COMMAND_MAX])
-            for bindings in new.values()
-            for start in range(0, len(bindings), BINDINGS_PER_COMMAND_MAX)
-        )
+        parts = (part for one in new.values() for part in slices(one, BINDINGS_PER_COMMAND_MAX))
+        await for_each(parts, self._bind, _CALLS_MAX)
 
     def _has_ends(self, planned: PlannedBinding) -> bool:
         item, binding = planned
@@ -270,21 +262,3 @@ def _identity(binding: Binding) -> tuple[object, ...]:
     arguments = sorted(argument.SerializeToString() for argument in binding.arguments)
     ends = binding.source, binding.WhichOneof("destination"), binding.queue or binding.exchange
     return binding.namespace, *ends, binding.routing_key, *arguments
-
-
-async def _in_turns(items: Iterable[T]) -> AsyncIterator[T]:
-    """Lets the event loop run now and then, because a node imports definitions too."""
-    for number, item in enumerate(items, 1):
-        yield item
-        if not number % _ITEMS_PER_TURN:
-            await asyncio.sleep(0)
-
-
-async def _together(changes: Iterator[_Change]) -> None:
-    async def work() -> None:
-        for change in changes:
-            await change()
-
-    async with TaskGroup("import") as tasks:
-        for number in range(_CALLS_MAX):
-            tasks.start(work(), name=f"call {number}")

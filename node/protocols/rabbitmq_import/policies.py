@@ -85,10 +85,8 @@ class PolicySet:
             problem = f"Its pattern is not a Python regular expression: {error}."
             self._report.lacks(item, problem, "Rewrite it in the file and import again.")
             return
-        apply_to, priority = (
-            definition.get("apply-to", str, "all"),
-            definition.get("priority", int, 0),
-        )
+        apply_to = definition.get("apply-to", str, "all")
+        priority = definition.get("priority", int, 0)
         if apply_to == "streams":
             return
         if not any(apply_to in targets for targets in _TARGETS.values()):

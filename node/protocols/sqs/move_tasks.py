@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 
 from node.api.broker import BrokerApi
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.protocols.sqs.call import SqsCall, integer, required
 from node.protocols.sqs.errors import QUEUE_GONE, SqsError, error_of, invalid
 from node.protocols.sqs.resolver import QueueResolver
@@ -48,16 +48,13 @@ class MoveTasks:
                 raise invalid("The destination must be another queue of the source queue's type.")
             request.destination_topic = destination.queue.topic
             request.destination_subscription = destination.queue.subscription
-        try:
+        with ignoring("OPERATION_CONFLICT"):
             response = await self._api.admin.redrive(request, call.context)
-        except RequestRefused as refused:
-            if refused.reason != "OPERATION_CONFLICT":
-                raise
-            raise invalid(
-                "There is already a task running. Only one active task is allowed for a source"
-                " queue arn at a given time."
-            ) from None
-        return {"TaskHandle": _handle(source, response.operation)}
+            return {"TaskHandle": _handle(source, response.operation)}
+        raise invalid(
+            "There is already a task running. Only one active task is allowed for a source"
+            " queue arn at a given time."
+        )
 
     async def list_message_move_tasks(self, call: SqsCall) -> Parameters:
         source = await self._queue(required(call.parameters, "SourceArn"), "SourceArn", call)

@@ -81,14 +81,12 @@ class QueueAdministration:
             if name not in _READABLE:
                 raise queue_attributes.unknown_attribute(name)
         wanted = _READABLE if "All" in names else frozenset(names)
-        names_count = any(name in _COUNTS for name in names)
+        counts: dict[str, str] = {}
+        if not wanted.isdisjoint(_COUNTS):
+            counts = await self._counts(queue, call, is_required=any(n in _COUNTS for n in names))
         attributes = {
             "QueueArn": self._resolver.arn(queue.name),
-            **(
-                {}
-                if wanted.isdisjoint(_COUNTS)
-                else await self._counts(queue, call, is_required=names_count)
-            ),
+            **counts,
             "CreatedTimestamp": str(queue.queue.created_at_ms // 1000),
             "LastModifiedTimestamp": str(queue.queue.modified_at_ms // 1000),
             **self._writable(queue, call),
@@ -152,10 +150,11 @@ class QueueAdministration:
                 )
 
     def _are_equal(self, name: str, one: str, other: str) -> bool:
-        if name != "RedrivePolicy" or not (one and other):
-            return queue_attributes.are_equal(name, one, other)
+        """Compares two normalized values of an attribute."""
+        if name not in queue_attributes.DOCUMENTS or not (one and other):
+            return one == other
         first, second = orjson.loads(one), orjson.loads(other)
-        for policy in first, second:
+        for policy in (first, second) if name == "RedrivePolicy" else ():
             policy["deadLetterTargetArn"] = self._resolver.name_in(policy["deadLetterTargetArn"])
         return bool(first == second)
 

@@ -119,13 +119,6 @@ def merged(current: Mapping[str, str], changes: Mapping[str, str]) -> dict[str, 
     return {name: value for name, value in attributes.items() if value}
 
 
-def are_equal(name: str, one: str, other: str) -> bool:
-    """Compares two normalized values of an attribute."""
-    if name in DOCUMENTS and one and other:
-        return bool(orjson.loads(one) == orjson.loads(other))
-    return one == other
-
-
 def without_effect(attributes: Mapping[str, str]) -> list[str]:
     """Returns a warning for each attribute that promises a protection which does not exist."""
     warnings = []

@@ -104,7 +104,8 @@ def _handle_of(entry: Parameters, queue: SqsQueue) -> str | SqsError:
     if not handle:
         return missing("ReceiptHandle")
     if len(handle) > _HANDLE_LENGTH_MAX or not is_receipt_of(handle, queue.queue.subscription_id):
-        return _invalid_handle(handle)
+        message = f'The input receipt handle "{quoted(handle)}" is not a valid receipt handle.'
+        return SqsError("ReceiptHandleIsInvalid", message)
     return handle
 
 
@@ -162,8 +163,3 @@ def _extension_result(
             )
             return invalid_value("VisibilityTimeout", extension.extend.lease_ms // 1000, reason)
     return SqsError("MessageNotInflight", "The message referred to isn't in flight.")
-
-
-def _invalid_handle(handle: str) -> SqsError:
-    message = f'The input receipt handle "{quoted(handle)}" is not a valid receipt handle.'
-    return SqsError("ReceiptHandleIsInvalid", message)

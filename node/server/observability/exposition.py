@@ -11,7 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, fields
+from functools import partial
 from importlib.metadata import version
+from itertools import accumulate
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import (
@@ -58,9 +60,6 @@ class NodeCollector(Collector):
     def __init__(self, sources: Sources, of_replicas: Iterable[Metric]) -> None:
         self._sources = sources
         self._of_replicas = of_replicas
-
-    def describe(self) -> Iterable[Metric]:
-        return ()  # Registering the collector must not read any metric.
 
     def collect(self) -> Iterator[Metric]:
         yield from self._node()
@@ -130,39 +129,36 @@ class NodeCollector(Collector):
 
     def _disk(self) -> Iterator[Metric]:
         engine = self._sources.engine
-        for name, meaning, value in (
-            (
-                "disk_free_bytes",
-                "Free room on the disk that holds the data folder.",
-                engine.disk_free_bytes(),
-            ),
-            (
-                "disk_full",
-                "1 while this node refuses records because its disk has too little room, else 0.",
-                self._sources.disk_full(),
-            ),
-            (
-                "set_aside_bytes",
-                "Size of the damaged data that this node has set aside.",
-                self._sources.set_aside_bytes(),
-            ),
-            (
-                "storage_pressure_ratio",
-                "How near RocksDB is to stalling writes. From 1 on this node takes no records.",
-                engine.pressure,
-            ),
-            (
-                "flush_running_seconds",
-                "Age of the flush that is under way, 0 while there is none.",
-                engine.flush_running_s(),
-            ),
-            (
-                "flush_max_seconds",
-                "Longest flush to the disk since this node started.",
-                engine.flushes.seconds.max,
-            ),
-        ):
-            yield gauge(name, meaning, value)
+        yield gauge(
+            "disk_free_bytes",
+            "Free room on the disk that holds the data folder.",
+            engine.disk_free_bytes(),
+        )
+        yield gauge(
+            "disk_full",
+            "1 while this node refuses records because its disk has too little room, else 0.",
+            self._sources.disk_full(),
+        )
+        yield gauge(
+            "set_aside_bytes",
+            "Size of the damaged data that this node has set aside.",
+            self._sources.set_aside_bytes(),
+        )
+        yield gauge(
+            "storage_pressure_ratio",
+            "How near RocksDB is to stalling writes. From 1 on this node takes no records.",
+            engine.pressure,
+        )
+        yield gauge(
+            "flush_running_seconds",
+            "Age of the flush that is under way, 0 while there is none.",
+            engine.flush_running_s(),
+        )
+        yield gauge(
+            "flush_max_seconds",
+            "Longest flush to the disk since this node started.",
+            engine.flushes.seconds.max,
+        )
         yield _histogram(
             "flush_seconds",
             "Time that flushes of the write-ahead log to the disk took.",
@@ -336,40 +332,27 @@ def _protocols(counters: NodeCounters) -> Iterator[Metric]:
 
 
 def _histogram(name: str, meaning: str, histogram: Histogram) -> Metric:
-    cumulative, buckets = 0, list[tuple[str, float]]()
-    for bound, count in zip((*histogram.bounds, "+Inf"), histogram.counts, strict=True):
-        cumulative += count
-        buckets.append((str(bound), cumulative))
+    bounds = (*map(str, histogram.bounds), "+Inf")
+    buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
     return HistogramMetricFamily(
         f"quorumq_{name}", meaning, buckets=buckets, sum_value=histogram.sum
     )
 
 
-class MetricsServer:
-    """Provides the pages of the monitoring port."""
+def metrics_port(sources: Sources, tls: TlsTerminator | None = None) -> MonitoringPort:
+    """Returns the monitoring port of a node that has no supervisor."""
 
-    def __init__(self, sources: Sources, tls: TlsTerminator | None = None) -> None:
-        self._sources = sources
-        self._port = MonitoringPort(self._page, None if tls is None else tls.accept_http)
+    async def metrics() -> bytes:
+        return generate_latest(await read_metrics(sources))
 
-    async def start(self, endpoint: str) -> None:
-        """Listens on `host:port`. Raises OSError."""
-        await self._port.start(endpoint)
-
-    async def close(self) -> None:
-        await self._port.close()
-
-    async def _page(self, path: str) -> tuple[int, bytes]:
-        return await node_page(path, lambda: self._sources.is_ready(), self._metrics)
-
-    async def _metrics(self) -> bytes:
-        return generate_latest(await read_metrics(self._sources))
+    pages = partial(node_page, is_ready=lambda: sources.is_ready(), metrics=metrics)
+    return MonitoringPort(pages, None if tls is None else tls.accept_http)
 
 
 async def read_metrics(sources: Sources) -> CollectorRegistry:
     """Returns the metrics of this process. They must be collected at once."""
     of_replicas = await replica_metrics(sources.cluster, sources.catalog, sources.replicas())
-    registry = CollectorRegistry(auto_describe=False)
+    registry = CollectorRegistry(auto_describe=False)  # Registering must not read any metric.
     registry.register(NodeCollector(sources, of_replicas))
     ProcessCollector(registry=registry)  # process_cpu_seconds_total and the like
     return registry

@@ -18,26 +18,11 @@ from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.background.timing import wait_at_most
 from node.protocols.grpc.reflection import add_reflection
-from quorumq.v1 import (
-    admin_pb2,
-    messaging_pb2,
-    routing_pb2,
-    schedules_pb2,
-    security_pb2,
-    transactions_pb2,
-)
+from quorumq import methods
+from quorumq.channel import Method
 
-_SERVICES = tuple(
-    file.services_by_name[name].full_name
-    for file, name in (
-        (messaging_pb2.DESCRIPTOR, "MessagingService"),
-        (admin_pb2.DESCRIPTOR, "AdminService"),
-        (security_pb2.DESCRIPTOR, "SecurityService"),
-        (routing_pb2.DESCRIPTOR, "RoutingService"),
-        (transactions_pb2.DESCRIPTOR, "TransactionService"),
-        (schedules_pb2.DESCRIPTOR, "ScheduleService"),
-    )
-)
+_METHODS = [one for one in vars(methods).values() if isinstance(one, Method)]
+_SERVICES = sorted({method.path.split("/")[1] for method in _METHODS})
 _SERVING = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 _RECHECK_S = 1.0

@@ -86,21 +86,16 @@ def configure(
 
 def name_groups(place_of: Callable[[int], tuple[str, int] | None]) -> None:
     """From now on, lines about a Raft group (`group %d: …`) have its topic and partition too."""
-    for handler in logging.getLogger().handlers:
-        handler.addFilter(_GroupNamer(place_of))
 
-
-class _GroupNamer(logging.Filter):
-    def __init__(self, place_of: Callable[[int], tuple[str, int] | None]) -> None:
-        super().__init__()
-        self._place_of = place_of
-
-    def filter(self, record: logging.LogRecord) -> bool:
+    def add_place(record: logging.LogRecord) -> bool:
         if isinstance(record.args, tuple) and str(record.msg).startswith("group %d"):
-            place = self._place_of(record.args[0])  # type: ignore[arg-type]
+            place = place_of(record.args[0])  # type: ignore[arg-type]
             if place is not None:
                 record.topic, record.partition = place
         return True
+
+    for handler in logging.getLogger().handlers:
+        handler.addFilter(add_place)
 
 
 class _BurstFilter(logging.Filter):

@@ -10,7 +10,9 @@ Reading thousands of replicas takes about 0.2 s, so it yields to the event loop 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 
 from prometheus_client.core import Metric
 
@@ -28,6 +30,36 @@ PARTITIONS_SHOWN_MAX = 256
 _AT_A_TIME = 200  # replicas and subscriptions: 3 to 6 ms
 _LOOKED_UP_AT_A_TIME = 5_000  # the same
 
+_GROUP_GAUGES = {
+    "replicas": "Replicas on this node, the controller's included.",
+    "leaders": "Raft groups that this node leads.",
+    "failed_replicas": "Replicas on this node that stopped after an error.",
+    "raft_terms": "Raft terms of all replicas on this node, added up. Each election raises it.",
+    "awake_groups": "Raft groups on this node that were used lately, so that their clocks run.",
+    "outdated_replicas": (
+        "Replicas on this node that still follow the rules from before an upgrade."
+    ),
+    "commit_lag_max_entries": (
+        "Log entries not committed yet, of the replica on this node that has most of them."
+    ),
+    "apply_lag_max_entries": (
+        "Committed entries not applied yet, of the replica on this node that has most."
+    ),
+}
+_TOPIC_GAUGES = {
+    "replicas": "Replicas of the topic on this node.",
+    "leaders": "Partitions of the topic that this node leads.",
+    "under_replicated_partitions": (
+        "Partitions of the topic that this node leads and that lack a replica: it is dead,"
+        " cannot be reached, or stays behind."
+    ),
+    "backlog_records": "Records stored in the partitions of the topic that this node leads.",
+    "backlog_bytes": "Bytes stored in the partitions of the topic that this node leads.",
+    "commit_lag_entries": "Log entries of the topic on this node that are not committed yet.",
+    "apply_lag_entries": "Committed entries of the topic that this node has not applied yet.",
+    "producers": "Producers known in the partitions of the topic that this node leads.",
+}
+
 Lags = tuple[int, int]  # entries of a replica: not committed, committed and not applied
 
 
@@ -44,7 +76,8 @@ async def replica_metrics(
         local.store.count_deliveries()
         lags = _lags(local.group)
         groups.add(local.group, lags)
-        groups.add_version(local, in_force=cluster.catalog.counters.machine_version)
+        if local.store.machine.machine_version < cluster.catalog.counters.machine_version:
+            groups.sums["outdated_replicas"] += 1
         topics.add(local, lags)
         looked_at += 1 + subscriptions.add(local) + transactions.add(local, _name(catalog, local))
         if looked_at >= _AT_A_TIME:
@@ -63,10 +96,9 @@ async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Metric:
 
     All nodes list the same topics, so that their views can be compared.
     """
-    counts: dict[int, int] = {}
+    counts: Counter[int] = Counter()
     for number, group in enumerate(catalog.groups(), start=1):
-        is_leaderless = cluster.leader_of(group.group_id) is None
-        counts[group.owner] = counts.get(group.owner, 0) + is_leaderless
+        counts[group.owner] += cluster.leader_of(group.group_id) is None
         if number % _LOOKED_UP_AT_A_TIME == 0:
             await asyncio.sleep(0)
     sums: dict[str, int] = {}
@@ -86,54 +118,25 @@ async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Metric:
 class _GroupSums:
     """Sums the figures of this node's Raft groups, including the controller's."""
 
-    FIGURES = (
-        ("replicas", "Replicas on this node, the controller's included."),
-        ("leaders", "Raft groups that this node leads."),
-        ("failed_replicas", "Replicas on this node that stopped after an error."),
-        (
-            "raft_terms",
-            "Raft terms of all replicas on this node, added up. Each election raises it.",
-        ),
-        (
-            "awake_groups",
-            "Raft groups on this node that were used lately, so that their clocks run.",
-        ),
-    )
-
     def __init__(self, controller: Group | None) -> None:
-        self._sums = [0] * len(self.FIGURES)
-        self._outdated = self._commit_lag_max = self._apply_lag_max = 0
+        self.sums: Counter[str] = Counter()
         self._controller = controller
         if controller is not None:
             self.add(controller, _lags(controller))
 
     def add(self, group: Group, lags: Lags) -> None:
-        leads, failed = group.is_leader, group.failure is not None
-        _add(self._sums, (1, leads, failed, group.term, not group.is_quiesced))
-        self._commit_lag_max = max(self._commit_lag_max, lags[0])
-        self._apply_lag_max = max(self._apply_lag_max, lags[1])
-
-    def add_version(self, local: LocalReplica, *, in_force: int) -> None:
-        self._outdated += local.store.machine.machine_version < in_force
+        sums = self.sums
+        sums["replicas"] += 1
+        sums["leaders"] += group.is_leader
+        sums["failed_replicas"] += group.failure is not None
+        sums["raft_terms"] += group.term
+        sums["awake_groups"] += not group.is_quiesced
+        sums["commit_lag_max_entries"] = max(sums["commit_lag_max_entries"], lags[0])
+        sums["apply_lag_max_entries"] = max(sums["apply_lag_max_entries"], lags[1])
 
     def families(self) -> Iterator[Metric]:
-        for (name, meaning), value in zip(self.FIGURES, self._sums, strict=True):
-            yield gauge(name, meaning, value)
-        yield gauge(
-            "outdated_replicas",
-            "Replicas on this node that still follow the rules from before an upgrade.",
-            self._outdated,
-        )
-        yield gauge(
-            "commit_lag_max_entries",
-            "Log entries not committed yet, of the replica on this node that has most of them.",
-            self._commit_lag_max,
-        )
-        yield gauge(
-            "apply_lag_max_entries",
-            "Committed entries not applied yet, of the replica on this node that has most.",
-            self._apply_lag_max,
-        )
+        for name, meaning in _GROUP_GAUGES.items():
+            yield gauge(name, meaning, self.sums[name])
         if self._controller is not None:
             yield gauge("controller_term", "Raft term of the controller.", self._controller.term)
             yield gauge(
@@ -147,51 +150,26 @@ class _TopicSums:
     """Sums by topic over the replicas here; offsets and bytes only where they are led, so that
     summing over nodes counts each partition once."""
 
-    FIGURES = (
-        ("topic_replicas", "Replicas of the topic on this node."),
-        ("topic_leaders", "Partitions of the topic that this node leads."),
-        (
-            "topic_under_replicated_partitions",
-            "Partitions of the topic that this node leads and that lack a replica: it is dead,"
-            " cannot be reached, or stays behind.",
-        ),
-        (
-            "topic_backlog_records",
-            "Records stored in the partitions of the topic that this node leads.",
-        ),
-        (
-            "topic_backlog_bytes",
-            "Bytes stored in the partitions of the topic that this node leads.",
-        ),
-        (
-            "topic_commit_lag_entries",
-            "Log entries of the topic on this node that are not committed yet.",
-        ),
-        (
-            "topic_apply_lag_entries",
-            "Committed entries of the topic that this node has not applied yet.",
-        ),
-        (
-            "topic_producers",
-            "Producers known in the partitions of the topic that this node leads.",
-        ),
-    )
-
     def __init__(self, cluster: Cluster, catalog: TopicCatalog) -> None:
         self._cluster = cluster
         self._catalog = catalog
-        self._sums: dict[str, list[int]] = {}
+        self._sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
     def add(self, local: LocalReplica, lags: Lags) -> None:
         name = _name(self._catalog, local)
         if name not in self._sums and len(self._sums) >= TOPICS_SHOWN_MAX:
             name = OTHERS
-        sums = self._sums.setdefault(name, [0] * len(self.FIGURES))
-        group, machine = local.group, local.store.machine
-        _add(sums, (1, 0, 0, 0, 0, *lags))
-        if group.is_leader:
-            records, size = machine.count_records(), _backlog_bytes(local)
-            _add(sums, (0, 1, self._is_short(local), records, size, 0, 0, machine.producers.count))
+        sums = self._sums[name]
+        sums["replicas"] += 1
+        sums["commit_lag_entries"] += lags[0]
+        sums["apply_lag_entries"] += lags[1]
+        if local.group.is_leader:
+            sums["leaders"] += 1
+            sums["under_replicated_partitions"] += self._is_short(local)
+            sums["backlog_records"] += local.store.machine.count_records()
+            sums["producers"] += local.store.machine.producers.count
+            with suppress(CorruptRow):  # A damaged row must not fail the whole scrape.
+                sums["backlog_bytes"] += local.store.stored_bytes()
 
     def _is_short(self, local: LocalReplica) -> bool:
         topic = self._catalog.topic(local.topic)
@@ -199,8 +177,9 @@ class _TopicSums:
         return topic is not None and at_work < topic.replication_factor
 
     def families(self) -> Iterator[Metric]:
-        for i, (name, meaning) in enumerate(self.FIGURES):
-            yield gauge(name, meaning, {key: sums[i] for key, sums in self._sums.items()}, "topic")
+        for name, meaning in _TOPIC_GAUGES.items():
+            by_topic = {topic: sums[name] for topic, sums in self._sums.items()}
+            yield gauge(f"topic_{name}", meaning, by_topic, "topic")
 
 
 def _partitions(catalog: TopicCatalog, replicas: Sequence[LocalReplica]) -> Iterator[Metric]:
@@ -214,21 +193,9 @@ def _partitions(catalog: TopicCatalog, replicas: Sequence[LocalReplica]) -> Iter
     )
 
 
-def _add(sums: list[int], figures: Iterable[int]) -> None:
-    for i, figure in enumerate(figures):
-        sums[i] += figure
-
-
 def _name(catalog: TopicCatalog, local: LocalReplica) -> str:
     topic = catalog.topic(local.topic)
     return topic.name if topic else f"#{local.topic}"
-
-
-def _backlog_bytes(local: LocalReplica) -> int:
-    try:
-        return local.store.stored_bytes()
-    except CorruptRow:
-        return 0  # A damaged row must not fail the whole scrape.
 
 
 def _lags(group: Group) -> Lags:

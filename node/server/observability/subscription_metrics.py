@@ -26,37 +26,22 @@ PLACES_MAX = 10_000  # pairs of a subscription and a partition
 OTHERS = "(others)"
 
 # Named as in SubscriptionPartition of admin.proto.
-_SUMS = (
-    (
-        "backlog_records",
-        "Records that nobody holds or has settled, in partitions led by this node.",
-    ),
-    (
-        "leased_records",
-        "Records that consumers hold, in partitions led by this node.",
-    ),
-    (
-        "delayed_records",
-        "Records of the backlog that failed or were set aside until a given time.",
-    ),
-    (
-        "dead_lettering_records",
-        "Records that were given up and are not in the dead-letter topic yet.",
+_SUMS = {
+    "backlog_records": "Records that nobody holds or has settled, in partitions led by this node.",
+    "leased_records": "Records that consumers hold, in partitions led by this node.",
+    "delayed_records": "Records of the backlog that failed or were set aside until a given time.",
+    "dead_lettering_records": (
+        "Records that were given up and are not in the dead-letter topic yet."
     ),
     # These totals are gauges because they move to another node with the partition's leadership.
-    (
-        "retention_dropped_records",
-        "Unsettled records that retention has removed, in partitions led by this node.",
+    "retention_dropped_records": (
+        "Unsettled records that retention has removed, in partitions led by this node."
     ),
-    (
-        "ttl_dropped_records",
-        "Records whose TTL has passed, in partitions led by this node.",
+    "ttl_dropped_records": "Records whose TTL has passed, in partitions led by this node.",
+    "attempt_limit_dropped_records": (
+        "Records that have reached the attempt limit, in partitions led by this node."
     ),
-    (
-        "attempt_limit_dropped_records",
-        "Records that have reached the attempt limit, in partitions led by this node.",
-    ),
-)
+}
 _CONSUMERS = (
     "Consumers of the subscription, in the partition led by this node that has most of them; those"
     " of a stream have a partition each."
@@ -100,7 +85,7 @@ class SubscriptionSums:
                 if delay_ms is not None:
                     self._delay_s[names] = delay_ms / 1000
             known = self._sums.setdefault(names, [0] * len(_SUMS))
-            for i, (name, _) in enumerate(_SUMS):
+            for i, name in enumerate(_SUMS):
                 known[i] += getattr(progress, name)
             self._oldest_s[names] = max(
                 self._oldest_s.get(names, 0), progress.oldest_unsettled_ms / 1000
@@ -117,13 +102,10 @@ class SubscriptionSums:
     def families(self) -> Iterator[Metric]:
         if self._places > PLACES_MAX:
             # Incomplete sums would mislead, so none are reported.
-            self._sums.clear()
-            self._consumers.clear()
-            self._oldest_s.clear()
-            self._delay_s.clear()
-            self._polled.clear()
+            yield from SubscriptionSums(self._catalog).families()
+            return
         labels = ["topic", "subscription"]
-        for i, (name, meaning) in enumerate(_SUMS):
+        for i, (name, meaning) in enumerate(_SUMS.items()):
             sums = {names: known[i] for names, known in self._sums.items()}
             yield gauge(f"subscription_{name}", meaning, sums, *labels)
         yield gauge("subscription_oldest_unsettled_seconds", _OLDEST, self._oldest_s, *labels)

@@ -87,7 +87,8 @@ class WorkerProcess:
                 self._take(message, on_status)
             self.status = Status()
             on_status()
-            await self._exited()
+            # Container sandboxes and old kernels lack pidfd_open, and uvloop reserves SIGCHLD.
+            await poll_until(lambda: self._process.poll() is not None, 0.01)
         finally:
             self.signal(signal.SIGKILL)
             self._process.wait()
@@ -136,7 +137,3 @@ class WorkerProcess:
             self._reported.set()
         elif isinstance(message, Failure):
             self.failure = message.error
-
-    async def _exited(self) -> None:
-        # Container sandboxes and old kernels lack pidfd_open, and uvloop reserves SIGCHLD.
-        await poll_until(lambda: self._process.poll() is not None, 0.01)

@@ -305,10 +305,8 @@ class Supervisor:
 async def _bind(config: NodeConfig, setting: str, bind: Callable[[str], Awaitable[T]]) -> T | None:
     """Calls `bind` with the setting's endpoint, if it has one. Raises StartupError."""
     endpoint = getattr(config, setting)
-    try:
+    with startup.listening(setting, endpoint):
         return await bind(endpoint) if endpoint else None
-    except OSError as error:
-        raise startup.listen_failure(setting, endpoint, error) from error
 
 
 class _Stopped(startup.StartupError):

@@ -11,7 +11,7 @@ import pytest
 from node.base.config import NodeConfig
 from node.local_node import free_ports
 from node.server.node import Node
-from node.server.observability.exposition import MetricsServer
+from node.server.observability.exposition import metrics_port
 
 EVERYWHERE = ["0.0.0.0", "[::]", "*", ""]
 
@@ -19,7 +19,7 @@ EVERYWHERE = ["0.0.0.0", "[::]", "*", ""]
 @pytest.mark.parametrize("host", EVERYWHERE)
 async def test_metrics_are_shown_on_every_address(host: str) -> None:
     (port,) = free_ports(1)
-    server = MetricsServer(None)  # type: ignore[arg-type] # /healthz reads nothing
+    server = metrics_port(None)  # type: ignore[arg-type] # /healthz reads nothing
     await server.start(f"{host}:{port}")
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -94,12 +94,9 @@ async def load(call: ManagementCall) -> JsonReply:
     except InvalidDefinitions as error:
         raise RequestRefused("BAD_REQUEST", str(error)) from None
     except QuorumqError as error:
-        cause = error.__cause__
-        refused = (
-            cause
-            if isinstance(cause, RequestRefused)
-            else RequestRefused("BAD_REQUEST", str(error))
-        )
+        refused = error.__cause__
+        if not isinstance(refused, RequestRefused):
+            refused = RequestRefused("BAD_REQUEST", str(error))
         if report.has_changes:
             refused.error.message += "; a part was imported, and repeating the request completes it"
         raise refused from None

@@ -7,6 +7,7 @@ from collections import defaultdict
 from node.api.auth.permissions import Action, Permission
 from node.api.context import DEFAULT_NAMESPACE
 from node.base.config.values import port_of
+from node.base.work.steps import slices
 from node.protocols.amqp.arguments import DECLARABLE_TYPES
 from node.protocols.amqp.handshake import PRODUCT, RABBITMQ_VERSION
 from node.protocols.amqp.vhosts import namespace_of, vhost_of
@@ -126,10 +127,8 @@ async def _add_sampled_counts(call: ManagementCall, queues: list[QueueInfo]) -> 
     uncounted = set()
     by_place = {(queue.topic, queue.subscription): queue for queue in queues if queue.topic}
     topics = sorted({topic for topic, _ in by_place})
-    for first in range(0, len(topics), _TOPICS_PER_CALL):
-        request = GetStatisticsRequest(
-            topics=topics[first : first + _TOPICS_PER_CALL], max_items=2 * _TOPICS_PER_CALL
-        )
+    for part in slices(topics, _TOPICS_PER_CALL):
+        request = GetStatisticsRequest(topics=part, max_items=2 * _TOPICS_PER_CALL)
         for one in (await call.api.admin.get_statistics(request, call.context)).subscriptions:
             if (queue := by_place.get((one.topic, one.name))) is not None:
                 queue.ready_messages = one.backlog_records

@@ -7,6 +7,7 @@ from functools import partial
 
 from node.api.topics.topology import Topic
 from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.base.work.steps import slices
 from node.protocols.amqp.arguments import queue_config
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found
@@ -113,11 +114,8 @@ async def _complete(
     is_off = call.is_set("disable_stats") and not call.is_set("enable_queue_totals")
     if is_off or not listing.wants(call, _COUNTED):
         return
-    names = sorted({name for _, name in by_name})
-    for first in range(0, len(names), PAGE_SIZE_MAX):
-        request = pb.ListQueuesRequest(
-            names=names[first : first + PAGE_SIZE_MAX], with_counts=True, **call.scope
-        )
+    for names in slices(sorted({name for _, name in by_name}), PAGE_SIZE_MAX):
+        request = pb.ListQueuesRequest(names=names, with_counts=True, **call.scope)
         for info in await call.all_pages(call.api.queues.list_queues, request, "queues"):
             by_name.get((vhost_of(info.namespace), info.name), {}).update(_counts(info))
 

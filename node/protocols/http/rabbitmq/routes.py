@@ -33,6 +33,7 @@ from node.protocols.http.server import HttpServer
 
 _OPERATION = "RabbitmqManagement"
 _CHECKS = "health/checks/"
+_ONE_BINDING: dict[str, Handler] = {"GET": bindings.get_binding, "DELETE": bindings.unbind}
 _ROUTES: dict[str, dict[str, Handler]] = {
     "overview": {"GET": overview.get_overview},
     "version": {"GET": overview.get_version},
@@ -66,14 +67,8 @@ _ROUTES: dict[str, dict[str, Handler]] = {
     "bindings/:vhost": {"GET": bindings.list_bindings},
     "bindings/:vhost/e/:source/q/:queue": {"GET": bindings.list_between, "POST": bindings.bind},
     "bindings/:vhost/e/:source/e/:exchange": {"GET": bindings.list_between, "POST": bindings.bind},
-    "bindings/:vhost/e/:source/q/:queue/:key": {
-        "GET": bindings.get_binding,
-        "DELETE": bindings.unbind,
-    },
-    "bindings/:vhost/e/:source/e/:exchange/:key": {
-        "GET": bindings.get_binding,
-        "DELETE": bindings.unbind,
-    },
+    "bindings/:vhost/e/:source/q/:queue/:key": _ONE_BINDING,
+    "bindings/:vhost/e/:source/e/:exchange/:key": _ONE_BINDING,
     "connections": {"GET": connections.list_connections},
     "connections/:name": {
         "GET": connections.get_connection,
@@ -126,7 +121,7 @@ _ERROR_BY_STATUS = {
 
 
 class ManagementApi:
-    """Implements `ForeignApi`."""
+    """Serves RabbitMQ's management API, which has its own routes and error format."""
 
     # This leaves the versions of quorumq's own API alone.
     route = r"/api/{path:(?!v\d+(?:/|$))[\s\S]*}"
