@@ -43,6 +43,8 @@ WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
 NODE_ID_MAX = (1 << 31) - 1
 WORKERS_MAX = 32
 NO_PATH = Path()
+_REPLACES_IDLE = "replaces the longest idle one"
+_REPLACES_ANONYMOUS = "replaces the oldest that has not logged in, or is refused"
 
 
 class ConfigError(Exception):
@@ -68,6 +70,24 @@ def _text(default: str, meaning: str, *, shown: str = "") -> Any:
 
 def _endpoint(default: str, meaning: str, *, shown: str = "") -> Any:
     return _setting(default, parse_endpoint, meaning, shown=shown)
+
+
+def _listen(meaning: str) -> Any:
+    return _endpoint("", meaning, shown="disabled")
+
+
+def _advertise(listener: str, meaning: str) -> Any:
+    shown = f"`{listener}_listen`, with the host of `advertise` in place of a wildcard"
+    return _endpoint("", meaning, shown=shown)
+
+
+def _listed_address(listener: str, clients: str) -> Any:
+    meaning = f"Address that {clients} clients use to reach this node, as shown in node listings."
+    return _advertise(listener, meaning)
+
+
+def _connections(protocol: str, at_limit: str, default: int = 4_096) -> Any:
+    return _number(default, f"Maximum {protocol} connections. At the limit, a new one {at_limit}.")
 
 
 def _bytes(default: int, meaning: str, *, least: int = 0) -> Any:
@@ -156,16 +176,12 @@ class Settings:
     advertise: str = _endpoint(
         "", "Address that clients use to reach this node.", shown="`listen`, if it names a host"
     )
-    worker_listen: str = _endpoint(
-        "",
+    worker_listen: str = _listen(
         "First of a range of additional client ports, one per worker. Client libraries then send"
-        " directly to the worker that leads a partition.",
-        shown="disabled",
+        " directly to the worker that leads a partition."
     )
-    worker_advertise: str = _endpoint(
-        "",
-        "Address that clients use to reach the first port of `worker_listen`.",
-        shown="`worker_listen`, with the host of `advertise` in place of a wildcard",
+    worker_advertise: str = _advertise(
+        "worker", "Address that clients use to reach the first port of `worker_listen`."
     )
     peer_listen: str = _endpoint(
         "127.0.0.1:9500", "Listen address for connections from other nodes."
@@ -181,14 +197,10 @@ class Settings:
         "Peer addresses of the initial members, including this node: `1=a:9500,2=b:9500,3=c:9500`.",
         shown="this node alone",
     )
-    metrics_listen: str = _endpoint(
-        "", "Listen address for `/metrics`, `/healthz` and `/readyz`.", shown="disabled"
-    )
+    metrics_listen: str = _listen("Listen address for `/metrics`, `/healthz` and `/readyz`.")
 
     # --- HTTP API and console
-    http_listen: str = _endpoint(
-        "", "Listen address for the HTTP API and the console.", shown="disabled"
-    )
+    http_listen: str = _listen("Listen address for the HTTP API and the console.")
     http_allowed_hosts: tuple[str, ...] = _setting(
         (),
         parse_host_patterns,
@@ -197,9 +209,7 @@ class Settings:
         " all names and needs `auth_mode=required`.",
         shown="none",
     )
-    http_connections_max: int = _number(
-        1_024, "Maximum HTTP connections. At the limit, a new one replaces the longest idle one."
-    )
+    http_connections_max: int = _connections("HTTP", _REPLACES_IDLE, 1_024)
     http_idle_ms: int = _duration(
         75_000,
         "Time after which an HTTP connection is closed if it is unused, or if its client has not"
@@ -211,12 +221,8 @@ class Settings:
     )
 
     # --- Amazon SQS API
-    sqs_listen: str = _endpoint("", "Listen address for the Amazon SQS API.", shown="disabled")
-    sqs_advertise: str = _endpoint(
-        "",
-        "Address that SQS clients use to reach this node, as shown in node listings.",
-        shown="`sqs_listen`, with the host of `advertise` in place of a wildcard",
-    )
+    sqs_listen: str = _listen("Listen address for the Amazon SQS API.")
+    sqs_advertise: str = _listed_address("sqs", "SQS")
     sqs_account: str = _setting(
         "123456789012",
         _parse_account,
@@ -227,9 +233,7 @@ class Settings:
         _parse_region,
         "AWS region in queue ARNs. Clients may sign for any region. Must be equal on all nodes.",
     )
-    sqs_connections_max: int = _number(
-        4_096, "Maximum SQS connections. At the limit, a new one replaces the longest idle one."
-    )
+    sqs_connections_max: int = _connections("SQS", _REPLACES_IDLE)
     sqs_idle_ms: int = _duration(
         75_000,
         "Time after which an SQS connection is closed if it is unused, or if its client has not"
@@ -238,17 +242,12 @@ class Settings:
     )
 
     # --- Kafka protocol
-    kafka_listen: str = _endpoint(
-        "", "Listen address for Kafka clients. Set it on all nodes.", shown="disabled"
-    )
-    kafka_advertise: str = _endpoint(
-        "",
+    kafka_listen: str = _listen("Listen address for Kafka clients. Set it on all nodes.")
+    kafka_advertise: str = _advertise(
+        "kafka",
         "Address that Kafka clients are told to use for this node. They must be able to reach it.",
-        shown="`kafka_listen`, with the host of `advertise` in place of a wildcard",
     )
-    kafka_connections_max: int = _number(
-        4_096, "Maximum Kafka connections. At the limit, a new one replaces the longest idle one."
-    )
+    kafka_connections_max: int = _connections("Kafka", _REPLACES_IDLE)
     kafka_idle_ms: int = _duration(
         600_000,
         "Time after which a Kafka connection is closed if it has no request in progress.",
@@ -264,17 +263,9 @@ class Settings:
     )
 
     # --- AMQP 0-9-1
-    amqp_listen: str = _endpoint("", "Listen address for AMQP 0-9-1 clients.", shown="disabled")
-    amqp_advertise: str = _endpoint(
-        "",
-        "Address that AMQP clients use to reach this node, as shown in node listings.",
-        shown="`amqp_listen`, with the host of `advertise` in place of a wildcard",
-    )
-    amqp_connections_max: int = _number(
-        4_096,
-        "Maximum AMQP connections. At the limit, a new one replaces the oldest that has not logged"
-        " in, or is refused.",
-    )
+    amqp_listen: str = _listen("Listen address for AMQP 0-9-1 clients.")
+    amqp_advertise: str = _listed_address("amqp", "AMQP")
+    amqp_connections_max: int = _connections("AMQP", _REPLACES_ANONYMOUS)
     amqp_virtual_hosts: tuple[str, ...] = _setting(
         (),
         parse_names,
@@ -283,17 +274,9 @@ class Settings:
     )
 
     # --- Redis Streams
-    redis_listen: str = _endpoint("", "Listen address for Redis Streams clients.", shown="disabled")
-    redis_advertise: str = _endpoint(
-        "",
-        "Address that Redis clients use to reach this node, as shown in node listings.",
-        shown="`redis_listen`, with the host of `advertise` in place of a wildcard",
-    )
-    redis_connections_max: int = _number(
-        4_096,
-        "Maximum Redis connections. At the limit, a new one replaces the oldest that has not logged"
-        " in, or is refused.",
-    )
+    redis_listen: str = _listen("Listen address for Redis Streams clients.")
+    redis_advertise: str = _listed_address("redis", "Redis")
+    redis_connections_max: int = _connections("Redis", _REPLACES_ANONYMOUS)
     redis_databases: tuple[str, ...] = _setting(
         (),
         parse_names,
@@ -303,43 +286,17 @@ class Settings:
     )
 
     # --- ActiveMQ clients
-    openwire_listen: str = _endpoint(
-        "", "Listen address for OpenWire, the protocol of ActiveMQ's JMS client.", shown="disabled"
+    openwire_listen: str = _listen(
+        "Listen address for OpenWire, the protocol of ActiveMQ's JMS client."
     )
-    openwire_advertise: str = _endpoint(
-        "",
-        "Address that OpenWire clients use to reach this node, as shown in node listings.",
-        shown="`openwire_listen`, with the host of `advertise` in place of a wildcard",
-    )
-    openwire_connections_max: int = _number(
-        4_096,
-        "Maximum OpenWire connections. At the limit, a new one replaces the oldest that has not"
-        " logged in, or is refused.",
-    )
-    stomp_listen: str = _endpoint("", "Listen address for STOMP over TCP.", shown="disabled")
-    stomp_advertise: str = _endpoint(
-        "",
-        "Address that STOMP clients use to reach this node, as shown in node listings.",
-        shown="`stomp_listen`, with the host of `advertise` in place of a wildcard",
-    )
-    stomp_connections_max: int = _number(
-        4_096,
-        "Maximum STOMP connections. At the limit, a new one replaces the oldest that has not"
-        " logged in, or is refused.",
-    )
-    stomp_websocket_listen: str = _endpoint(
-        "", "Listen address for STOMP over WebSocket.", shown="disabled"
-    )
-    stomp_websocket_advertise: str = _endpoint(
-        "",
-        "Address that WebSocket clients use to reach this node, as shown in node listings.",
-        shown="`stomp_websocket_listen`, with the host of `advertise` in place of a wildcard",
-    )
-    stomp_websocket_connections_max: int = _number(
-        4_096,
-        "Maximum WebSocket connections. At the limit, a new one replaces the oldest that has not"
-        " logged in, or is refused.",
-    )
+    openwire_advertise: str = _listed_address("openwire", "OpenWire")
+    openwire_connections_max: int = _connections("OpenWire", _REPLACES_ANONYMOUS)
+    stomp_listen: str = _listen("Listen address for STOMP over TCP.")
+    stomp_advertise: str = _listed_address("stomp", "STOMP")
+    stomp_connections_max: int = _connections("STOMP", _REPLACES_ANONYMOUS)
+    stomp_websocket_listen: str = _listen("Listen address for STOMP over WebSocket.")
+    stomp_websocket_advertise: str = _listed_address("stomp_websocket", "WebSocket")
+    stomp_websocket_connections_max: int = _connections("WebSocket", _REPLACES_ANONYMOUS)
     stomp_websocket_origins: tuple[str, ...] = _setting(
         (),
         parse_origin_patterns,

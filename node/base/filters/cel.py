@@ -45,7 +45,7 @@ _NUMBERS = {
     pb.HEADER_TYPE_BOOL: Struct(">?"),
     pb.HEADER_TYPE_TIMESTAMP_MS: Struct(">q"),
 }
-_ORDERS: dict[str, Callable[[Any, Any], bool]] = {
+ORDERS: dict[str, Callable[[Any, Any], bool]] = {
     "<": operator.lt,
     "<=": operator.le,
     ">": operator.gt,
@@ -189,11 +189,8 @@ class _Fields:
         return number.unpack(value)[0] if len(value) == number.size else _ABSENT
 
 
-def _key(record: _Fields) -> object:
-    return record.value(None)
-
-
-def _header(name: str) -> Look:
+def _field(name: str | None) -> Look:
+    """Reads a header, or the key if there is no name."""
     return lambda record: record.value(name)
 
 
@@ -216,16 +213,16 @@ def _compared(sign: str, left: Value, right: Value) -> bool | None:
         return _is_equal(left, right) == (sign == "==")
     are_texts = isinstance(left, bytes) and isinstance(right, bytes)
     are_numbers = isinstance(left, (int, float)) and isinstance(right, (int, float))
-    return _ORDERS[sign](left, right) if are_texts or are_numbers else None
+    return ORDERS[sign](left, right) if are_texts or are_numbers else None
 
 
 def _all(tests: Sequence[Test]) -> Test:
     def test(record: _Fields) -> bool | None:
         result: bool | None = True
         for one in tests:
-            if (told := one(record)) is False:
+            if (verdict := one(record)) is False:
                 return False
-            result = result and told
+            result = result and verdict
         return result
 
     return test if len(tests) > 1 else tests[0]
@@ -233,8 +230,8 @@ def _all(tests: Sequence[Test]) -> Test:
 
 def _not(inner: Test) -> Test:
     def test(record: _Fields) -> bool | None:
-        told = inner(record)
-        return None if told is None else not told
+        verdict = inner(record)
+        return None if verdict is None else not verdict
 
     return test
 
@@ -261,7 +258,7 @@ class _Token(NamedTuple):
 
 
 class _Parser:
-    """By descent, one method a level. Each raises FilterError."""
+    """Parses by recursive descent, with one method per level. Each raises FilterError."""
 
     def __init__(self, expression: str) -> None:
         self.negated_comparisons: list[_NegatedComparison] = []
@@ -321,7 +318,7 @@ class _Parser:
             self._take(")")
             return lambda record: look(record) is not _ABSENT
         first = self._at
-        look = self._look()
+        look = _field(None) if self._takes("key") else self._header()
         sign = self._next
         if sign.text == ".":
             return self._method(look)
@@ -329,7 +326,7 @@ class _Parser:
             values = self._values()
             self._note_negation(first, sign, values)
             return _of(look, lambda value: any(_is_equal(value, one) for one in values))
-        if sign.text in ("==", "!=", *_ORDERS):
+        if sign.text in ("==", "!=", *ORDERS):
             self._at += 1
             constant = self._constant()
             self._note_negation(first, sign, [constant])
@@ -361,10 +358,7 @@ class _Parser:
             self._refuse("startsWith, endsWith or contains")
         self._at += 1
         self._take("(")
-        text = self._constant()
-        if not isinstance(text, bytes):
-            self._at -= 1
-            self._refuse("a text")
+        text = self._text("a text")
         self._take(")")
         test = _of(look, lambda value: method(value, text) if isinstance(value, bytes) else None)
         if method is not _METHODS["contains"]:
@@ -374,27 +368,19 @@ class _Parser:
 
     # --- parts of a test -------------------------------------------------------------------------
 
-    def _look(self) -> Look:
-        if self._takes("key"):
-            return _key
-        return self._header()
-
     def _header(self) -> Look:
         if not self._takes("headers"):
             self._refuse("key, headers, has, ! or (")
         if self._takes("["):
-            name = self._constant()
-            if not isinstance(name, bytes):
-                self._at -= 1
-                self._refuse("the header's name in quotes")
+            name = self._text("the header's name in quotes")
             self._take("]")
-            return _header(name.decode())
+            return _field(name.decode())
         self._take(".")
         token = self._next
         if token.kind != "name":
             self._refuse("the header's name")
         self._at += 1
-        return _header(token.text)
+        return _field(token.text)
 
     def _values(self) -> list[Value]:
         self._take("[")
@@ -403,6 +389,12 @@ class _Parser:
             values.append(self._constant())
         self._take("]")
         return values
+
+    def _text(self, expected: str) -> bytes:
+        if not isinstance(text := self._constant(), bytes):
+            self._at -= 1
+            self._refuse(expected)
+        return text
 
     def _constant(self) -> Value:
         token = self._next

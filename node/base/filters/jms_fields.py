@@ -164,7 +164,7 @@ def read_fields(record: pb.Record) -> JmsFields:
     properties: dict[str, PropertyValue] = {}
     for header in record.headers[:]:  # A repeated field ends its iteration with a slow exception.
         properties.setdefault(header.name, _value_of(header))
-    if (details := _details_of(record)) is None:
+    if (details := _details_in(record.protocol_data)) is None:
         return _foreign_fields(record, properties)
     names = details.header_names
     message_id = properties.pop(names["JMSMessageID"], None)
@@ -216,7 +216,7 @@ def _foreign_fields(record: pb.Record, properties: dict[str, PropertyValue]) -> 
 
 def is_jms_record(record: pb.Record) -> bool:
     """Returns whether the record was sent through STOMP or OpenWire."""
-    return _details_of(record) is not None
+    return _details_in(record.protocol_data) is not None
 
 
 def failure_cause(history: DeathHistory) -> str:
@@ -312,10 +312,6 @@ _JMS_HEADERS: dict[str, Callable[[pb.Record, _Details | None, int], object]] = {
     "JMSRedelivered": lambda _, __, count: count > 1,
     "JMSXDeliveryCount": lambda _, __, count: JavaInt(count),
 }
-
-
-def _details_of(record: pb.Record) -> _Details | None:
-    return _details_in(record.protocol_data)
 
 
 def _details_in(data: bytes) -> _Details | None:

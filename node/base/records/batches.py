@@ -159,7 +159,7 @@ class BatchCutter:
         return selected.SerializeToString()
 
 
-def records_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[bytes]:
+def records_of(batch: bytes, *, uncompressed_bytes_max: int = BYTES_LIMIT) -> Sequence[bytes]:
     """Each record by itself, as it was produced, up to the last one that the batch still has.
     The places of those that compaction has cut out are empty."""
     opened = open_batch(batch, uncompressed_bytes_max)

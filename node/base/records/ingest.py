@@ -131,21 +131,13 @@ class BatchLimits:
     requires_keys: bool = False
 
 
-def ingest(
-    batch: bytes | memoryview,
-    limits: BatchLimits,
-    *,
-    has_producer: bool,
-    allows_protocol_data: bool = True,
-) -> Ingested:
-    """Check a quorumq.v1.RecordBatch as a producer sent it. Returns the command that stores it,
-    not stamped yet, and the records' dedup ids: none, or one for each record (b"" = it has none);
-    the caller puts them into the command. `has_producer`: the request carries a producer identity.
-    Raises BatchRefused."""
-    steps = ingest_steps(
-        batch, limits, has_producer=has_producer, allows_protocol_data=allows_protocol_data
-    )
-    return completed(steps)
+def ingest(batch: bytes | memoryview, limits: BatchLimits, *, has_producer: bool) -> Ingested:
+    """Checks a quorumq.v1.RecordBatch as a producer sent it. Raises BatchRefused.
+
+    Returns the unstamped command that stores it, and the dedup ids for the caller to add: none, or
+    one per record, which may be empty. `has_producer` means that the request names a producer.
+    """
+    return completed(ingest_steps(batch, limits, has_producer=has_producer))
 
 
 def ingest_steps(
@@ -324,7 +316,7 @@ class _RecordCheck:
             is_last = self.count + count == self.append.record_count
             if is_last and self.record_bytes > limits.batch_bytes_max:
                 sized = f"{self.record_bytes} bytes, {limits.batch_bytes_max} are allowed"
-                raise BatchRefused(Reason.BATCH_TOO_LARGE, f"the batch has {sized}")
+                raise _too_large(f"the batch has {sized}")
 
     def _check_features(
         self, content: wire.MergedRecords, opaque: Opaque, count: int, has_protocol_data: bool
@@ -375,8 +367,7 @@ def decompress(compressed: bytes, uncompressed_bytes: int, bytes_max: int) -> by
     """The RecordList in a compressed body, whose records have at most `bytes_max` together. Never
     allocates more than was announced, and that is checked first. Raises BatchRefused."""
     if uncompressed_bytes > bytes_max + _FRAMING_BYTES_MAX:
-        raise BatchRefused(
-            Reason.BATCH_TOO_LARGE,
+        raise _too_large(
             f"the batch has {uncompressed_bytes} bytes decompressed, {bytes_max} are allowed",
         )
     try:
@@ -419,6 +410,10 @@ def _malformed(message: str) -> BatchRefused:
     return BatchRefused(Reason.MALFORMED_BATCH, message)
 
 
+def _too_large(message: str) -> BatchRefused:
+    return BatchRefused(Reason.BATCH_TOO_LARGE, message)
+
+
 def _not_enabled(feature: str, message: str) -> BatchRefused:
     return BatchRefused(Reason.FEATURE_NOT_ENABLED, message, feature=feature)
 
@@ -446,10 +441,7 @@ def _check_envelope(
     if body is None or batch.record_count == 0:
         raise BatchRefused(Reason.EMPTY_BATCH, "the batch holds no record")
     if batch.record_count > RECORDS_MAX:
-        raise BatchRefused(
-            Reason.BATCH_TOO_LARGE,
-            f"{batch.record_count} records in a batch, {RECORDS_MAX} are allowed",
-        )
+        raise _too_large(f"{batch.record_count} records in a batch, {RECORDS_MAX} are allowed")
     if body == "compressed":
         features |= _required("compression", limits)
     check_layout(batch)
@@ -507,8 +499,7 @@ def _check_count(stated: int, found: int) -> None:
 
 def _check_header_count(count: int) -> None:
     if count > HEADERS_PER_BATCH_MAX:
-        raise BatchRefused(
-            Reason.BATCH_TOO_LARGE,
+        raise _too_large(
             f"the batch has {count} headers or more, {HEADERS_PER_BATCH_MAX} are allowed:"
             " send fewer records at a time",
         )
@@ -563,8 +554,7 @@ def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
     """When each record is to be delivered, 0 where it does not say. Parses none by itself, which
     would take 3 µs: see wire.Schedule."""
     if count > SCHEDULED_RECORDS_MAX:
-        raise BatchRefused(
-            Reason.BATCH_TOO_LARGE,
+        raise _too_large(
             f"{count} records in a batch with priorities, delays or times to live,"
             f" {SCHEDULED_RECORDS_MAX} are allowed: send smaller batches",
         )

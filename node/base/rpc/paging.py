@@ -5,7 +5,6 @@ or deleted between two pages neither repeats nor hides another item.
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -39,7 +38,7 @@ def after_of(token: str) -> str | None:
         if version != _VERSION:
             raise ValueError("another version")
         return key.decode()
-    except (ValueError, binascii.Error) as error:
+    except ValueError as error:
         raise bad_request("page_token", f"{token[:80]!r} is no page token: {error}") from error
 
 

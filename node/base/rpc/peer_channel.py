@@ -35,7 +35,7 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class SharedChannels:
-    """One to each node, made when it is first needed. It is a NodeChannels itself."""
+    """Implements NodeChannels with one channel per node, which is created on first use."""
 
     def __init__(self, new_channel: NodeChannels) -> None:
         self._new_channel = new_channel
@@ -54,21 +54,21 @@ class SharedChannels:
 
 
 class PeerChannel:
-    """quorumq.channel.Channel; streams only."""
+    """Implements quorumq.channel.Channel, for streams only."""
 
     def __init__(self, transport: TcpTransport, node_id: int) -> None:
-        self._transport = transport
-        self._node_id = node_id
-        self._streams: dict[PeerStream[Any, Any], None] = {}
+        self.transport = transport
+        self.node_id = node_id
+        self.streams: dict[PeerStream[Any, Any], None] = {}
 
     @property
     def endpoint(self) -> str:
-        return f"node {self._node_id}"
+        return f"node {self.node_id}"
 
     async def ready(self, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
-                await self._transport.services(self._node_id)
+                await self.transport.services(self.node_id)
         except PeerError as error:
             raise _failure(error) from None
         except TimeoutError:
@@ -78,41 +78,24 @@ class PeerChannel:
         raise NotImplementedError("small requests between nodes are peers' calls")
 
     def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
-        return self._stream(method, request)
+        return PeerStream(self, method, request)
 
     def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
-        return self._stream(method, None)
-
-    def _stream(self, method: Method[Q, R], request: Q | None) -> PeerStream[Q, R]:
-        stream = PeerStream(self._transport, self._node_id, method, request, self._ended)
-        self._streams[stream] = None
-        return stream
+        return PeerStream(self, method, None)
 
     async def close(self) -> None:
-        for stream in list(self._streams):
+        for stream in list(self.streams):
             stream.cancel()
-
-    def _ended(self, stream: PeerStream[Any, Any]) -> None:
-        self._streams.pop(stream, None)
 
 
 class PeerStream(Generic[Q, R]):
-    """One writer and one reader at a time. Begins when it is first used. `ended` is told when it is
-    over."""
+    """Opens on first use, and allows one writer and one reader at a time."""
 
-    def __init__(
-        self,
-        transport: TcpTransport,
-        node_id: int,
-        method: Method[Q, R],
-        request: Q | None,
-        ended: Callable[[PeerStream[Any, Any]], None],
-    ) -> None:
-        self._transport = transport
-        self._node_id = node_id
+    def __init__(self, channel: PeerChannel, method: Method[Q, R], request: Q | None) -> None:
+        channel.streams[self] = None
+        self._channel = channel
         self._method = method
         self._request = request  # of a server stream
-        self._ended = ended
         self._shared: SharedStream | None = None
         self._opening = asyncio.Lock()
         self._cancelled = False
@@ -157,7 +140,7 @@ class PeerStream(Generic[Q, R]):
         async with self._opening:
             if self._shared is None:
                 try:
-                    services = await self._transport.services(self._node_id)
+                    services = await self._channel.transport.services(self._channel.node_id)
                 except PeerError as error:
                     self._end()
                     raise _failure(error) from None
@@ -170,7 +153,7 @@ class PeerStream(Generic[Q, R]):
             return self._shared
 
     def _end(self) -> None:
-        self._ended(self)
+        self._channel.streams.pop(self, None)
         if self._shared is not None:
             self._shared.close()
 
@@ -178,7 +161,7 @@ class PeerStream(Generic[Q, R]):
         self._end()
         if self._cancelled:
             return CallFailed(grpc.StatusCode.CANCELLED, "the stream was cancelled")
-        return CallFailed(grpc.StatusCode.UNAVAILABLE, f"node {self._node_id}: {why}")
+        return CallFailed(grpc.StatusCode.UNAVAILABLE, f"{self._channel.endpoint}: {why}")
 
 
 class PeerServices:
@@ -201,7 +184,7 @@ class PeerServices:
             stream.close()
 
     async def _served(self, stream: SharedStream) -> tuple[int, bytes]:
-        """How it ends: a kind and what belongs to it. Raises ConnectionError."""
+        """Returns the kind and the data of the stream's last message. Raises ConnectionError."""
         try:
             await self._serve(stream)
         except ConnectionError:
@@ -280,7 +263,7 @@ def _decode_status(encoded: bytes) -> CallFailed:
 
 
 def _failure(error: PeerError) -> CallFailed:
-    """The peer's word as the status that gRPC would have."""
+    """Converts a transport error to the corresponding gRPC status."""
     if error.code in grpc.StatusCode.__members__:
         return CallFailed(grpc.StatusCode[error.code], error.message)
     if error.code in ("UNREACHABLE", "NOT_FOUND", "CLOSED", "TIMEOUT"):

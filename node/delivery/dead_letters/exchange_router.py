@@ -133,28 +133,22 @@ class DeadLetterRouter:
             await self._exchanges().pace(cost_us)
 
     async def route(
-        self,
-        namespace: str,
-        exchange: str,
-        origin: DeadLetterOrigin,
-        letters: Sequence[RoutedLetter],
-        *,
-        uses_publisher: bool,
-        is_upgraded: bool,
+        self, plan: RoutePlan, origin: DeadLetterOrigin, *, uses_publisher: bool, is_upgraded: bool
     ) -> None:
-        """Returns when every destination has the letters, whose numbers begin at the origin's.
+        """Resolves a new plan and stores its letters, whose numbers begin at the origin's.
 
         A letter is dropped if it has no route or a queue is full. Raises RequestRefused if the call
         should be repeated. For the last two arguments, see RoutePlanner.
         """
         planner = RoutePlanner(
-            self._router.catalog, namespace, uses_publisher=uses_publisher, is_upgraded=is_upgraded
+            self._router.catalog, plan, uses_publisher=uses_publisher, is_upgraded=is_upgraded
         )
-        plan = await planner.plan(self._exchanges(), exchange, letters)
+        await planner.resolve(self._exchanges())
+        letters = plan.letters
         records = [letter.record.SerializeToString() for letter in letters]
-        lost = await self._store_all(exchange, origin, letters, records, plan)
+        lost = await self._store_all(plan, origin, records)
         # A queue in memory cannot recognize a repeat, so it is served when the others are done.
-        lost += await self._copy_all(namespace, exchange, letters, records, plan)
+        lost += await self._copy_all(plan, records)
         unroutable = len(letters) - plan.routed.bit_count()
         self._counters.routed_messages += plan.routed.bit_count() - len(plan.copied)
         self._counters.unroutable_messages += unroutable
@@ -163,12 +157,7 @@ class DeadLetterRouter:
         self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in parked)
 
     async def _store_all(
-        self,
-        exchange: str,
-        origin: DeadLetterOrigin,
-        letters: Sequence[RoutedLetter],
-        records: Sequence[bytes],
-        plan: RoutePlan,
+        self, plan: RoutePlan, origin: DeadLetterOrigin, records: Sequence[bytes]
     ) -> int:
         """Stores one batch in each partition, and returns how many copies were refused."""
         shares: dict[TargetPartition, int] = {}
@@ -176,11 +165,11 @@ class DeadLetterRouter:
         for (topic_id, addressee), bits in plan.topics.items():
             if (topic := self._router.catalog.topic_by_id(topic_id)) is not None:
                 new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
-                parts = split_by_partition(topic, addressee, letters, new, origin.partition)
+                parts = split_by_partition(topic, addressee, plan.letters, new, origin.partition)
                 shares |= parts
                 prompt |= dict.fromkeys(parts, plan.prompt.get((topic_id, addressee), 0))
                 await self.spend(RECORD_US * (new.bit_count() if topic.partitions > 1 else 1))
-        header, latest = exchange_field(exchange), ((0, 0), b"")
+        header, latest = exchange_field(plan.exchange), ((0, 0), b"")
         is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records)))
 
         async def store(target: TargetPartition) -> int:
@@ -194,7 +183,7 @@ class DeadLetterRouter:
                 latest = (bits, delayed), batch_of(copies)
             batch = latest[1]
             await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
-            place = self._window.passing(exchange, target.group_id, len(batch))
+            place = self._window.passing(plan.exchange, target.group_id, len(batch))
             async with place if is_paced else nullcontext():
                 response = await self._store.store(target, replace(origin, bits=bits), batch)
             return response.refused_records
@@ -224,29 +213,22 @@ class DeadLetterRouter:
             stored |= answer
         return stored
 
-    async def _copy_all(
-        self,
-        namespace: str,
-        exchange: str,
-        letters: Sequence[RoutedLetter],
-        records: Sequence[bytes],
-        plan: RoutePlan,
-    ) -> int:
+    async def _copy_all(self, plan: RoutePlan, records: Sequence[bytes]) -> int:
         """Passes copies to the publisher, and returns how many were refused for good."""
         copies = [
-            LetterCopy(records[place], queues, bool(letters[place].record.dedup_id))
+            LetterCopy(records[place], queues, bool(plan.letters[place].record.dedup_id))
             for place, queues in sorted(plan.copied.items())
         ]
         if not copies:
             return 0
-        outcomes = await self._exchanges().copy_letters(namespace, exchange, copies)
+        outcomes = await self._exchanges().copy_letters(plan.namespace, plan.exchange, copies)
         refusals = [refused for refused in outcomes if refused is not None]
         for refused in refusals:
             if refused.error.retriable or refused.reason not in _FINAL:
                 raise refused
         if unexpected := [refused for refused in refusals if refused.reason != "QUOTA"]:
             text = "exchange %r of namespace %s dropped %d dead letters: %s"
-            logger.warning(text, exchange, namespace, len(unexpected), unexpected[0])
+            logger.warning(text, plan.exchange, plan.namespace, len(unexpected), unexpected[0])
         return len(refusals)
 
     @property
@@ -331,18 +313,14 @@ class DeadLetterRouter:
         self._next_number += len(letters)
         is_upgraded = self._router.catalog.counters.machine_version >= features.ROUTED_LETTERS
         for attempt in range(1, _MEMORY_ATTEMPTS_MAX + 1):
+            plan = RoutePlan(namespace, exchange, letters)
             try:
-                return await self.route(
-                    namespace,
-                    exchange,
-                    origin,
-                    letters,
-                    uses_publisher=not is_upgraded,
-                    is_upgraded=is_upgraded,
+                await self.route(
+                    plan, origin, uses_publisher=not is_upgraded, is_upgraded=is_upgraded
                 )
+                return
             except RequestRefused:
                 # Without an origin, a repeat would be stored again.
                 if not is_upgraded or attempt == _MEMORY_ATTEMPTS_MAX:
                     raise
             await asyncio.sleep(retry_after_s(attempt))
-        return None

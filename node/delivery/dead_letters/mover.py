@@ -19,7 +19,6 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of, records_of
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
@@ -31,6 +30,7 @@ from node.delivery.dead_letters.letters import (
     retry_after_s,
     without_oldest_deaths,
 )
+from node.delivery.dead_letters.routes import RoutePlan
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -175,13 +175,9 @@ class DeadLetterMover:
                 )
             if len(letters) % _DEATHS_PER_STEP == 0:
                 await self._exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
+        plan = RoutePlan(names[0], rules.dead_letter_exchange, letters)
         await self._exchanges.route(
-            names[0],
-            rules.dead_letter_exchange,
-            origin,
-            letters,
-            uses_publisher=unnumbered > 0,
-            is_upgraded=is_upgraded,
+            plan, origin, uses_publisher=unnumbered > 0, is_upgraded=is_upgraded
         )
         return origin.number + len(letters)
 
@@ -276,7 +272,7 @@ def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[_GivenUp]:
                     if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
                         return
                     (stored,) = local.store.read(offset, bytes_max=0)
-                    bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+                    bodies = records_of(stored.batch)
                     batch_count += 1
                     read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
                 yield _GivenUp(row, offset, bodies[offset - stored.row.base_offset])

@@ -18,7 +18,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, reason_of
 from node.delivery.dead_letters.letters import retry_after_s
 from node.delivery.dead_letters.redriver import Redriver
 from node.delivery.dead_letters.selection import decode_arguments, selected_offsets
@@ -49,6 +49,7 @@ _NONE_DELETED = (
 class _Progress:
     """Counts the records `moved` in earlier partitions, and `here` in the current one."""
 
+    wanted: admin.RedriveRequest
     moved: int = 0
     here: int = 0
     stuck_records: int = 0
@@ -98,12 +99,13 @@ class RedriveCoordinator:
         return is_running and self._router.led_here(topic.group_ids[0]) is not None
 
     async def _run(self, row: Operation, topic: Topic) -> None:
-        wanted, progress = decode_arguments(row.arguments), _Progress()
+        wanted = decode_arguments(row.arguments)
+        progress = _Progress(wanted)
         try:
             for partition, group_id in enumerate(topic.group_ids):
                 if selected_offsets(wanted, partition) == []:
                     continue
-                if not await self._drain(row, topic, group_id, wanted, progress):
+                if not await self._drain(row, topic, group_id, progress):
                     return
                 progress.moved, progress.here = progress.count, 0
             await self._end(row, progress, _NONE_DELETED if wanted.discard else _NONE_MOVED)
@@ -111,15 +113,11 @@ class RedriveCoordinator:
             logger.info("redrive %s goes on later: %s", row.operation_id, refused)
 
     async def _drain(
-        self,
-        row: Operation,
-        topic: Topic,
-        group_id: int,
-        wanted: admin.RedriveRequest,
-        progress: _Progress,
+        self, row: Operation, topic: Topic, group_id: int, progress: _Progress
     ) -> bool:
         """Moves all matching letters of a partition. Returns False if this node must stop first."""
         loop = asyncio.get_running_loop()
+        wanted = progress.wanted
         rate, left = wanted.records_per_s_max, wanted.max_records - progress.moved
         position, failures, is_done = 0, 0, False
         redriver = self._redriver
@@ -175,7 +173,7 @@ class RedriveCoordinator:
         message = "" if progress.count else empty_message
         if (stuck := progress.stuck) is not None:
             state = OperationState.FAILED
-            reason = errors_pb2.Reason.Name(stuck.reason).removeprefix("REASON_")
+            reason = reason_of(stuck)
             message = f"{progress.stuck_records} dead letters stay where they are: {stuck.message}"
         finish = c.FinishOperation(
             operation_id=row.operation_id, state=state, reason=reason, message=message

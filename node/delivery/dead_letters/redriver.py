@@ -24,7 +24,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of, records_of
-from node.base.records.ingest import BYTES_LIMIT, FEATURES, SCHEDULED, ingest_steps
+from node.base.records.ingest import FEATURES, SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
@@ -379,7 +379,7 @@ async def _read_departing(
     offsets, done = offsets_of(letters.base_offset, letters.bits), 0
     while done < len(offsets) and (found := local.store.read(offsets[done], bytes_max=0)):
         row, append = found[0].row, append_of(local, found[0].row)
-        bodies = records_of(found[0].batch, uncompressed_bytes_max=BYTES_LIMIT)
+        bodies = records_of(found[0].batch)
         done = bisect_left(offsets, row.next_offset)
         for offset in offsets[bisect_left(offsets, row.base_offset) : done]:
             body = bodies[offset - row.base_offset]
@@ -416,7 +416,7 @@ def _pending_records(
         row = stored.row
         begin, end = max(first, row.base_offset), min(end, row.next_offset)
         if bits := pending.among(begin, end - begin):
-            bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+            bodies = records_of(stored.batch)
             for offset in offsets_of(begin, bits):
                 yield row, offset, bodies[offset - row.base_offset]
         yield row, end - 1, None

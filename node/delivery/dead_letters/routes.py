@@ -78,6 +78,9 @@ class RoutePlan:
     passing a delayed exchange.
     """
 
+    namespace: str
+    exchange: str
+    letters: Sequence[RoutedLetter]
     topics: dict[tuple[str, str], int] = field(default_factory=dict)
     prompt: dict[tuple[str, str], int] = field(default_factory=dict)
     copied: dict[int, list[ReceivingQueue]] = field(default_factory=dict)
@@ -86,44 +89,41 @@ class RoutePlan:
 
 
 class RoutePlanner:
-    """Plans one batch.
+    """Fills in the destinations of one plan.
 
     During an upgrade, `uses_publisher` sends letters to replicated queues as earlier releases did,
     so that their dedup ids match. `is_upgraded` exempts those that the publisher cannot store.
     """
 
     def __init__(
-        self, catalog: TopicCatalog, namespace: str, *, uses_publisher: bool, is_upgraded: bool
+        self, catalog: TopicCatalog, plan: RoutePlan, *, uses_publisher: bool, is_upgraded: bool
     ) -> None:
         self._catalog = catalog
-        self._namespace = namespace
         self._uses_publisher = uses_publisher
         self._is_upgraded = is_upgraded
-        self._plan = RoutePlan()
+        self._plan = plan
 
-    async def plan(
-        self, exchanges: Exchanges, exchange: str, letters: Sequence[RoutedLetter]
-    ) -> RoutePlan:
+    async def resolve(self, exchanges: Exchanges) -> None:
         """Raises RequestRefused."""
+        plan = self._plan
         # Most letters share a cached route, which is therefore examined only once.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         shares: dict[tuple[int, frozenset[str], bool], int] = {}
-        for place, (record, skipped, _) in enumerate(letters):
-            queues = await exchanges.route_letter(self._namespace, exchange, record)
+        for place, (record, skipped, _) in enumerate(plan.letters):
+            queues = await exchanges.route_letter(plan.namespace, plan.exchange, record)
             routes[id(queues)] = queues
             share = id(queues), skipped, record.HasField("key")
             shares[share] = shares.get(share, 0) | 1 << place
         for (route, skipped, has_key), bits in shares.items():
             self._add(routes[route], skipped, has_key, bits)
             await exchanges.pace(_QUEUE_US * (len(routes[route]) + len(skipped)))
-        return self._plan
 
     def _add(
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], has_key: bool, bits: int
     ) -> None:
         plan, catalog, copied = self._plan, self._catalog, []
         # A copy in the topic of a skipped queue would reach that queue too.
-        shared = {address_of(catalog, self._namespace, name).topic for name in skipped}
+        shared = {address_of(catalog, plan.namespace, name).topic for name in skipped}
         for queue in queues:
             topic = catalog.topic_by_id(queue.topic_id) if queue.topic_id else None
             if queue.name in skipped or (queue.topic_id and topic is None):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from cluster import features
 from node.base.records.batches import batch_of, records_of
-from node.base.records.ingest import BYTES_LIMIT, SCHEDULED, ingest_steps
+from node.base.records.ingest import SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
@@ -119,7 +119,7 @@ async def _append(request: pb.DeadLettersRequest, origin: DeadLetterOrigin, bits
     """Returns the command that stores some of the request's routed letters."""
     batch = request.batch
     if bits != origin.bits:
-        records: Sequence[bytes] = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
+        records: Sequence[bytes] = records_of(batch)
         by_place = dict(zip(offsets_of(0, origin.bits), records, strict=True))
         batch = batch_of([by_place[place] for place in offsets_of(0, bits)])
     append, _ = await in_turns(ingest_steps(batch, LIMITS, has_producer=False))

@@ -147,11 +147,7 @@ class GroupCommits:
 
         async def read(name: PartitionName) -> CommittedOffset:
             found = self._offsets.find(group.key, name[0])
-            if (
-                found is None
-                and group.machine.members
-                and self._offsets.is_queue(group.key, name[0])
-            ):
+            if group.machine.members and self._offsets.is_queue(group.key, name[0]):
                 conflicts[name] = used_by_others(group.key, name[0])
             if found is None or not 0 <= name[1] < found[0].partitions:
                 return CommittedOffset()

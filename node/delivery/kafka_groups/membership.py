@@ -105,15 +105,12 @@ class GroupMembership:
 
     def _unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
         """Returns the existing topics whose subscription the members do not have to themselves."""
-        return [
-            name
-            for name in topics
-            if self._catalog.topic_by_name(name) is not None
-            and (
-                (found := self._offsets.find(group.key, name)) is None
-                or found[1].subscription_id != group.opened.get(name)
-            )
-        ]
+
+        def is_open(name: str) -> bool:
+            found = self._offsets.find(group.key, name)
+            return found is not None and found[1].subscription_id == group.opened.get(name)
+
+        return [name for name in topics if self._catalog.topic_by_name(name) and not is_open(name)]
 
     async def _open(
         self, group: HostedGroup, topics: Sequence[str]
@@ -168,13 +165,9 @@ def _check_join(request: GroupJoin) -> None:
     if len(request.protocols) > GROUP_PROTOCOLS_MAX:
         text = f"a member can offer {GROUP_PROTOCOLS_MAX} protocols at most"
         raise GroupRefused(GroupError.INVALID_REQUEST, text)
-    texts = (
-        request.instance_id or "",
-        request.client_id,
-        request.protocol_type,
-        *request.protocols,
-    )
-    if any(len(text.encode()) > GROUP_TEXT_BYTES_MAX for text in texts):
+    ids = request.instance_id or "", request.client_id
+    names = request.protocol_type, *request.protocols
+    if any(len(text.encode()) > GROUP_TEXT_BYTES_MAX for text in (*ids, *names)):
         text = f"ids and protocol names can have {GROUP_TEXT_BYTES_MAX} bytes at most"
         raise GroupRefused(GroupError.INVALID_REQUEST, text)
 

@@ -107,21 +107,15 @@ class GroupOffsets:
             await self._access.command(lambda: command, Done, deadline)
 
     async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
-        start = StartPosition()
-        start.earliest.SetInParent()
         command = t.CreateSubscription(
             topic_id=topic.topic_id,
             name=key,
             kind=SubscriptionKind.STREAM,
             settings=_SETTINGS,
-            start=start.SerializeToString(),
+            start=StartPosition(earliest={}).SerializeToString(),
         )
-        try:
+        with ignoring("ALREADY_EXISTS"):
             reply = await self._access.command(lambda: command, t.SubscriptionCreated, deadline)
-        except RequestRefused as refused:
-            if refused.reason != "ALREADY_EXISTS":
-                raise
-        else:
             if not reply.already_existed:
                 logger.info("created subscription %s of %s for a consumer group", key, topic.name)
 

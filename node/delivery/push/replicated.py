@@ -323,10 +323,8 @@ class ReplicatedSource:
 
     def _give_back_overdue(self, shared: SharedSession) -> bool:
         """Gives the buffer back if a record may have expired there, and returns whether it did."""
-        if (
-            is_overdue := shared.waits_until_ms < math.inf
-            and shared.waits_until_ms <= self._wall_ms()
-        ):
+        is_overdue = shared.waits_until_ms < math.inf and shared.waits_until_ms <= self._wall_ms()
+        if is_overdue:
             self._give_back(shared)
         return is_overdue
 

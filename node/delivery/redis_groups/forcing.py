@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Sequence
 
 from node.base.records.batches import records_of
-from node.base.records.ingest import BYTES_LIMIT
 from node.delivery.queue.coverage import PacedFilter, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.log.redis_streams import index
@@ -40,7 +39,7 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
             if not filters.is_empty:
                 if batch != stored.base_offset:
                     batch = stored.base_offset
-                    bodies = records_of(store.batch(stored), uncompressed_bytes_max=BYTES_LIMIT)
+                    bodies = records_of(store.batch(stored))
                     await asyncio.sleep(0)
                 if await filters.excludes(bodies[offset - batch]):
                     continue

@@ -102,7 +102,7 @@ def _add_waiting(leader: QueueLeader, count: int, window: pb.ReadWindow) -> int:
 def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.ReadWindow) -> bool:
     """Returns whether the window reaches the end of the stream."""
     queue, store, settings = leader.queue, leader.reader.store, leader.settings()
-    machine, first, is_complete = store.machine, queue.cursor, True
+    machine, first, is_complete = store.machine, queue.cursor, False
     last_id = None if queue.group is None else queue.group.last_id
     offsets: list[int] = []
     ids: list[int] = []
@@ -110,7 +110,6 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
     while (row := next(rows, None)) is not None:
         batches += bool(offsets)
         if len(offsets) == count or room_bytes <= 0 or batches == WINDOW_BATCHES:
-            is_complete = False
             break
         known, base = index.row_ids(store, row), row.base_offset
         live = index.live_offsets(machine, row, first, machine.stable_offset)
@@ -120,15 +119,15 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
             window.first_offset, rows, last_id = first, leader.reader.scan(first), None
             continue
         if needs_classification(row_features(row), settings):
-            is_complete = False
             break
         taken = live[: min(count - len(offsets), 1 + room_bytes // _entry_bytes(row))]
         offsets += taken
         ids += [known[offset - base] for offset in taken]
         room_bytes -= len(taken) * _entry_bytes(row)
         if len(taken) < len(live):
-            is_complete = False
             break
+    else:
+        is_complete = True
     window.fresh.CopyFrom(columns_of(ids))
     window.fresh.offsets.extend(offsets)
     return is_complete

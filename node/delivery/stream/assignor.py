@@ -7,8 +7,10 @@ each keeps what it owns, and the unknown ones lose nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+
+from node.v1.share_pb2 import ShareRequest
 
 # A silent member is removed this long before its timeout. Members poll every second.
 EARLY_MS = 1_500
@@ -40,26 +42,18 @@ class ConsumerGroup:
         member = self.members.get(session_id)
         return sorted(member.share) if member is not None else []
 
-    def record_heartbeat(
-        self,
-        session_id: str,
-        *,
-        timeout_ms: int,
-        silent_ms: int,
-        wanted: Iterable[int],
-        owned: Iterable[int],
-        name: str = "",
-        node_id: int = 0,
-    ) -> list[int]:
+    def record_heartbeat(self, request: ShareRequest) -> list[int]:
         """Updates a member, and returns its assignment."""
-        if silent_ms > timeout_ms - EARLY_MS:
+        session_id, timeout_ms = request.session_id, request.session_timeout_ms
+        if request.silent_ms > timeout_ms - EARLY_MS:
             self.remove(session_id)
-            return sorted(owned)  # It keeps them until its session expires.
+            return sorted(request.owned)  # It keeps them until its session expires.
         known = self.members.get(session_id)
         member = known or SharingConsumer(timeout_ms)
-        former, member.wanted = member.wanted, frozenset(wanted)
-        member.timeout_ms, member.silent_ms, member.owned = timeout_ms, silent_ms, frozenset(owned)
-        member.name, member.node_id = name, node_id
+        former, member.wanted = member.wanted, frozenset(request.wanted)
+        member.timeout_ms, member.silent_ms = timeout_ms, request.silent_ms
+        member.owned = frozenset(request.owned)
+        member.name, member.node_id = request.consumer_name, request.node_id
         if known is None:
             self._adopt_owned(member)
             self.members[session_id] = member

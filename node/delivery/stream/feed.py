@@ -10,11 +10,10 @@ partition without a leader would occupy the window that the others need.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroup
@@ -99,7 +98,7 @@ class StreamFeed:
         self._read = read
         self._count_sent = count_sent
         self._limits = limits
-        self._paused: dict[int, None] = {}
+        self._paused: set[int] = set()
         self._held_records = self._held_bytes = 0
         self._changed = asyncio.Event()  # restarts the Read
         self._freed = asyncio.Event()  # pulsed when the window may have room
@@ -123,11 +122,10 @@ class StreamFeed:
             self._changed.set()
 
     def pause(self, partitions: Iterable[int], *, is_paused: bool) -> None:
-        for partition in partitions:
-            if is_paused:
-                self._paused[partition] = None
-            else:
-                self._paused.pop(partition, None)
+        if is_paused:
+            self._paused.update(partitions)
+        else:
+            self._paused.difference_update(partitions)
         self._changed.set()
 
     def commit_requested(self, partition: int, generation: int | None, position: int) -> None:
@@ -283,7 +281,7 @@ class StreamFeed:
                     return left
             else:
                 fill_at = None  # The consumer has reduced its window.
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 async with asyncio.timeout_at(fill_at):
                     await self._freed.wait()
         return records

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
-from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.errors import RequestRefused, ignoring, refused_of
 from node.delivery.stream.assignor import ConsumerGroup
 from node.log.partition_growth.order import GrowthOrder
 from node.partition.commands import AssignPartition, PartitionAssigned
@@ -81,16 +81,7 @@ class PartitionOwners:
         if request.is_leaving:
             group.remove(request.session_id)
             return own.ShareResponse(leader_term=term)
-        share = group.record_heartbeat(
-            request.session_id,
-            timeout_ms=request.session_timeout_ms,
-            silent_ms=request.silent_ms,
-            wanted=request.wanted,
-            owned=request.owned,
-            name=request.consumer_name,
-            node_id=request.node_id,
-        )
-        return own.ShareResponse(partitions=share, leader_term=term)
+        return own.ShareResponse(partitions=group.record_heartbeat(request), leader_term=term)
 
     # --- ownership -------------------------------------------------------------------------------
 
@@ -252,24 +243,20 @@ class PartitionOwners:
         for key, group in list(self._groups.items()):
             group_id, term, _ = key
             local = self._router.led_here(group_id)
-            if local is None or local.store.leader_term != term:
-                del self._groups[key]
-                continue
-            group.pass_time(elapsed_ms)
-            if not group.members:
+            is_current = local is not None and local.store.leader_term == term
+            if is_current:
+                group.pass_time(elapsed_ms)
+            if not (is_current and group.members):
                 del self._groups[key]
 
 
 async def _assign(local: LocalReplica, command: AssignPartition) -> PartitionAssigned | None:
     """Returns None if the owner has changed meanwhile. Raises the errors of `propose`."""
-    try:
+    with ignoring("STALE_GENERATION"):
         reply = await propose(local, command)
-    except RequestRefused as refused:
-        if refused.reason != "STALE_GENERATION":
-            raise
-        return None
-    assert isinstance(reply, PartitionAssigned), f"{reply!r} to an AssignPartition"
-    return reply
+        assert isinstance(reply, PartitionAssigned), f"{reply!r} to an AssignPartition"
+        return reply
+    return None
 
 
 async def _release(local: LocalReplica, subscription_id: str, generation: int, stream: int) -> None:

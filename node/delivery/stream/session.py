@@ -12,13 +12,12 @@ committed position, so an orderly handover repeats no record.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
 
 from cluster.tasks import TaskGroup
-from node.base.background.timing import RETRY_S, retry
+from node.base.background.timing import RETRY_S, every, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
@@ -31,7 +30,6 @@ from node.delivery.consumer_stream import (
 )
 from node.delivery.stream.commits import StreamCommits
 from node.delivery.stream.feed import OwnedPartition, StreamFeed
-from node.delivery.stream.heartbeats import StreamHeartbeats
 from node.delivery.stream.owners import PartitionOwners
 from node.log.read.positions import PositionService
 from node.log.read.request import ReceiveLimits
@@ -94,14 +92,7 @@ class StreamSession:
         self._heartbeat_at = asyncio.get_running_loop().time()
         self._tasks = TaskGroup("consume stream")
         self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
-        self._heartbeats = StreamHeartbeats(
-            router,
-            owners,
-            subscription_id=consumer.subscription_id,
-            owned=self._feed.owned,
-            silent_ms=self._silent_ms,
-            answered=self._check_ownership,
-        )
+        self._relayed: set[int] = set()  # partitions whose leaders answer through another node
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
@@ -115,7 +106,7 @@ class StreamSession:
             tasks.start(self._follow_growth(), name="growth")
             tasks.start(self._feed.run(tasks), name="feed")
             tasks.start(self._forward_heartbeats(), name="alive")
-            tasks.start(self._heartbeats.relay_forever(), name="relay")
+            tasks.start(self._relay_heartbeats(), name="relay")
             tasks.start(self._stream.follow_draining(), name="draining")
             tasks.start(self._stream.send_heartbeats(), name="heartbeat")
             try:
@@ -199,7 +190,7 @@ class StreamSession:
         if self._reclaiming is not None:
             self._reclaiming.cancel()
         self._assigned = ()
-        with contextlib.suppress(RequestRefused):  # The coordinator will soon time it out.
+        with suppress(RequestRefused):  # The coordinator will soon time it out.
             await self._request_assignment(is_leaving=True)
         await self._acquisitions_done.wait()  # An acquisition in flight may still succeed.
 
@@ -251,14 +242,13 @@ class StreamSession:
         self._set_coordinator(min(self._coordinator, self._first_led_partition()))
         if self._coordinator:
             probe = own.ShareRequest()  # A request without a term changes nothing.
-            with contextlib.suppress(RequestRefused):
+            with suppress(RequestRefused):
                 group_id = self._topic.group_ids[0]
                 await self._router.ask(group_id, self._owners.share, probe, Deadline(_PROBE_S))
                 self._set_coordinator(0)
 
     def _lacks_leader(self, partition: int) -> bool:
-        is_relayed = partition in self._heartbeats.relayed
-        return not is_relayed and self._router.lacks_leader(self._topic, partition)
+        return partition not in self._relayed and self._router.lacks_leader(self._topic, partition)
 
     def _first_led_partition(self) -> int:
         """Nodes may disagree on it. That is safe, because each partition records its own owner."""
@@ -375,7 +365,7 @@ class StreamSession:
         owned = await self._router.ask(group_id, self._owners.take, request, Deadline(within_s))
         if not owned.generation:
             return None
-        previous = self._previous.get(partition)
+        last = self._previous.get(partition)
         return OwnedPartition(
             partition,
             group_id,
@@ -383,9 +373,7 @@ class StreamSession:
             owned.stream,
             next_offset=owned.position,
             position=owned.position,
-            arrived_offset=previous.next_offset
-            if previous and previous.generation == owned.generation
-            else 0,
+            arrived_offset=last.next_offset if last and last.generation == owned.generation else 0,
         )
 
     def _add(self, owned: OwnedPartition) -> None:
@@ -470,11 +458,45 @@ class StreamSession:
                 self._stream.refuse(RequestRefused("SUBSCRIPTION_NOT_FOUND", text))
             else:
                 self._subscription = present
-            await self._heartbeats.send_direct()
+            await ask_all(self._owned_by_node(), self._send_heartbeat)
 
-    def _check_ownership(
-        self, partitions: list[OwnedPartition], answer: own.KeepPartitionsResponse
-    ) -> None:
+    def _owned_by_node(self) -> list[list[OwnedPartition]]:
+        """Groups the owned partitions by their leaders, and omits those of unreachable ones."""
+        by_node: dict[int, list[OwnedPartition]] = {}
+        for owned in self._feed.owned.values():
+            leadership = self._router.leadership(owned.group_id)
+            if leadership is not None and self._router.reaches_leader(owned.group_id):
+                by_node.setdefault(leadership[0], []).append(owned)
+        return list(by_node.values())
+
+    async def _relay_heartbeats(self) -> None:
+        """Sends a heartbeat for each partition whose leader this node does not reach.
+
+        This is a separate task so that leaderless partitions do not delay direct heartbeats.
+        """
+
+        async def relay(owned: OwnedPartition) -> int:
+            await self._send_heartbeat([owned])
+            return owned.partition
+
+        async for _ in every(_HEARTBEAT_S):
+            held = self._feed.owned.values()
+            unreached = [one for one in held if not self._router.reaches_leader(one.group_id)]
+            answers = await ask_all(unreached, relay) if unreached else []
+            self._relayed = {answer for answer in answers if isinstance(answer, int)}
+
+    async def _send_heartbeat(self, partitions: list[OwnedPartition]) -> None:
+        """Renews ownership of partitions that one node leads. Raises RequestRefused."""
+        request = own.KeepPartitionsRequest(
+            subscription_id=self._consumer.subscription_id, silent_ms=self._silent_ms()
+        )
+        for one in partitions:
+            request.partitions.add(
+                group_id=one.group_id, generation=one.generation, stream=one.stream
+            )
+        answer = await self._router.ask(
+            partitions[0].group_id, self._owners.keep, request, Deadline(_HEARTBEAT_S)
+        )
         if answer.replaced:
             text = "the session was opened again elsewhere"
             self._stream.refuse(RequestRefused("SESSION_REPLACED", text))

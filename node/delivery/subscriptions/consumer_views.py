@@ -1,5 +1,4 @@
-"""The consumers of a queue subscription in one partition and what they hold, as operations that run
-where the partition is led."""
+"""Lists and ends the sessions and leases of one partition. Runs on its leader."""
 
 from __future__ import annotations
 
@@ -25,14 +24,12 @@ from node.v1.pending_pb2 import GroupStep
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
 
-# Ranges in one answer: what was settled here and there leaves many. A page ends before there are
-# more, so that it fits into a message.
+# Scattered settlements leave many ranges. A page has at most this many, to fit into a message.
 RANGES_MAX = 20_000
 
 
 class ConsumerViews:
-    """One per node. `find(group id, subscription id)` raises NotLeader, RequestRefused. Requests
-    name the subscription by `subscription`, which holds its id; their page tokens are ids."""
+    """Serves requests whose `subscription` and page tokens hold ids, not names."""
 
     def __init__(
         self,
@@ -73,7 +70,7 @@ class ConsumerViews:
     async def _release(
         self, local: LocalReplica, request: pb.ReleaseLeasesRequest
     ) -> pb.ReleaseLeasesResponse:
-        """As if their consumers had."""
+        """Releases the leases on behalf of their consumers."""
         leader = self._find(local.group_id, request.subscription)[1]
         queue = leader.queue
         wanted = dict.fromkeys(lease.lease_id for lease in request.leases)
@@ -88,14 +85,9 @@ class ConsumerViews:
         counts = {i: queue.leases[i].bits.bit_count() for i in wanted if i in queue.leases}
         returned = [number for i in counts for number in (i, 0, 0, 0, 0)]
         outcomes = await leader.settle(own.SettleRequest(returned=returned)) if counts else b""
-        return pb.ReleaseLeasesResponse(
-            released_records=pending
-            + sum(
-                count
-                for count, outcome in zip(counts.values(), outcomes, strict=True)
-                if outcome == SettlementOutcome.SETTLED
-            )
-        )
+        results = zip(counts.values(), outcomes, strict=True)
+        leased = sum(count for count, outcome in results if outcome == SettlementOutcome.SETTLED)
+        return pb.ReleaseLeasesResponse(released_records=pending + leased)
 
     async def _sessions(
         self, local: LocalReplica, request: pb.ListSessionsRequest
@@ -152,12 +144,12 @@ class ConsumerViews:
         held = sum(leader.queue.held_by[number] for number in sessions.values())
         # Also by its own name: it may have a stream here, and no session yet.
         session_ids = dict.fromkeys((request.session_id, *sessions))
-        if not request.message:
-            if not sessions and leader.consumers.get(request.session_id) is None:
-                raise _no_session(request.session_id)
-            return pb.KickSessionResponse(released_records=held)
-        kicks = [leader.sessions.kick(session_id, request.message) for session_id in session_ids]
-        if not any(await asyncio.gather(*kicks)):
+        if request.message:
+            kicks = [leader.sessions.kick(one, request.message) for one in session_ids]
+            is_known = any(await asyncio.gather(*kicks))
+        else:
+            is_known = bool(sessions) or leader.consumers.get(request.session_id) is not None
+        if not is_known:
             raise _no_session(request.session_id)
         return pb.KickSessionResponse(released_records=held)
 
@@ -203,7 +195,7 @@ def _leases(
 
 
 def _named(queue: Queue, session_id: str) -> dict[str, int]:
-    """The session and its number. A caller of Pull has one for each request: all of them."""
+    """Returns session numbers by id. A caller of Pull has one session for each request."""
     pulls = sessions_of(session_id)
     return {
         known: number
@@ -217,7 +209,7 @@ def _no_session(session_id: str) -> RequestRefused:
 
 
 def merge_session(known: pb.SessionInfo, other: pb.SessionInfo) -> None:
-    """Take in what somebody else says of the session."""
+    """Adds another report about the same session to `known`."""
     if known is other:
         return
     known.consumer_name = known.consumer_name or other.consumer_name

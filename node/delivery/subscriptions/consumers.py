@@ -1,9 +1,9 @@
-"""AdminService: the consumers of queue subscriptions, and what they hold."""
+"""Lists and ends the sessions and leases of subscriptions, for operators."""
 
 from __future__ import annotations
 
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.paging import after_of, page_size, token_of
 from node.delivery.kafka_groups.locator import CoordinatorLocator
@@ -100,12 +100,11 @@ class AdminConsumers:
     async def list_sessions(
         self, request: pb.ListSessionsRequest, call: Call
     ) -> pb.ListSessionsResponse:
-        """A session is known in each partition that it consumes: what they say of it is one
-        item."""
+        """Merges what the partitions report about each session into one item."""
         deadline, size = Deadline.of(call), page_size(request.page_size)
         after = after_of(request.page_token) or ""
         topic, row = await subscription_of(self._access, request, deadline)
-        # One more than the page has: whether it is there tells whether there is another page.
+        # The extra item shows whether another page follows.
         wanted = pb.ListSessionsRequest(
             subscription=row.subscription_id, page_size=size + 1, page_token=after
         )
@@ -147,24 +146,16 @@ class AdminConsumers:
             await self.groups.remove_member(row.name, request.session_id)
             return pb.KickSessionResponse()
         by = call.client_host() or "an unknown address"
-        look = own.KickRequest(
-            subscription_id=row.subscription_id, session_id=request.session_id, message=""
-        )
-        kick = own.KickRequest(
-            subscription_id=row.subscription_id,
-            session_id=request.session_id,
-            message=f"an operator at {by} ended the session (KickSession)",
-        )
+        # A request without a message only looks the session up.
+        look = own.KickRequest(subscription_id=row.subscription_id, session_id=request.session_id)
+        kick = own.KickRequest(message=f"an operator at {by} ended the session (KickSession)")
+        kick.MergeFrom(look)
 
         async def ask(group_id: int) -> pb.KickSessionResponse:
             there = await self._router.ask(group_id, self.views.kick, look, deadline)
-            try:
+            with ignoring("SESSION_NOT_FOUND"):  # An attempt whose answer was lost has ended it.
                 return await self._router.ask(group_id, self.views.kick, kick, deadline)
-            except RequestRefused as refused:
-                # It was there: a first try ended it, whose answer was lost.
-                if refused.reason != "SESSION_NOT_FOUND":
-                    raise
-                return there
+            return there
 
         answers = await ask_all(topic.group_ids, ask)
         refusals = [answer for answer in answers if isinstance(answer, RequestRefused)]
@@ -174,31 +165,22 @@ class AdminConsumers:
         if others:
             text = f"the session may go on in some partitions: {others[0]}"
             raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from others[0]
-        return pb.KickSessionResponse(
-            released_records=sum(
-                answer.released_records
-                for answer in answers
-                if not isinstance(answer, RequestRefused)
-            )
-        )
+        kicked = [answer for answer in answers if not isinstance(answer, RequestRefused)]
+        return pb.KickSessionResponse(released_records=sum(one.released_records for one in kicked))
 
 
 async def subscription_of(
     access: CatalogAccess, request: Asked, deadline: Deadline
 ) -> tuple[Topic, Subscription]:
-    """That the request is about. Raises RequestRefused."""
-    return await access.subscription(
-        request.topic,
-        request.subscription,
-        request.subscription_id if request.HasField("subscription_id") else None,
-        deadline,
-    )
+    """Returns the subscription that the request names. Raises RequestRefused."""
+    subscription_id = request.subscription_id if request.HasField("subscription_id") else None
+    return await access.subscription(request.topic, request.subscription, subscription_id, deadline)
 
 
 async def queue_subscription(
     access: CatalogAccess, request: Asked, deadline: Deadline
 ) -> tuple[Topic, Subscription]:
-    """The same of kind QUEUE."""
+    """Works like `subscription_of`, but rejects a stream subscription."""
     topic, row = await subscription_of(access, request, deadline)
     if row.kind is not SubscriptionKind.QUEUE:
         text = f"{row.name} is of kind STREAM: its consumers hold partitions, not records"

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from cluster import features
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused, of_reply
+from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.log.read.held_back import await_purge_end
@@ -32,8 +32,7 @@ _ASK_S, _ASKED_MAX = 1.0, 2  # of older partitions, for exclusive use
 
 
 class SubscriptionViews:
-    """One per node. `find(group id, subscription id)` the leader of a queue. Requests name the
-    subscription by `name` or `subscription`, which hold its id."""
+    """Serves requests whose `name` or `subscription` holds the id of a subscription."""
 
     def __init__(self, router: PartitionRouter, find: FindQueue) -> None:
         self._router = router
@@ -52,7 +51,7 @@ class SubscriptionViews:
     async def _begin(
         self, local: LocalReplica, request: pb.CreateSubscriptionRequest
     ) -> pb.SubscriptionPartition:
-        """What is there already stays."""
+        """Sets the first position, unless the partition already has one."""
         await local.group.read_index()
         machine, subscription_id = local.store.machine, request.name
         if machine.positions.get(subscription_id) or machine.queues.get(subscription_id):
@@ -180,12 +179,12 @@ class SubscriptionViews:
 
 
 async def _move_stream(local: LocalReplica, subscription_id: str, offset: int) -> int:
-    """Takes the partition from its owner first, who might commit an older position afterwards. What
-    was the position before."""
+    """Returns the previous position. The owner loses the partition first, because it could commit
+    an older position afterwards."""
     positions = local.store.machine.positions
     while (known := positions.get(subscription_id)) is not None:
         generation, owner = known.generation, positions.owners.get(subscription_id)
-        try:
+        with ignoring("STALE_GENERATION"):  # Another consumer has taken the partition meanwhile.
             if owner is not None:
                 stamp = local.store.stamp()
                 revoke = commands.AssignPartition(stamp, subscription_id, generation, owner.stream)
@@ -193,10 +192,6 @@ async def _move_stream(local: LocalReplica, subscription_id: str, offset: int) -
                 assert isinstance(reply, commands.PartitionAssigned), f"{reply}"
                 generation = reply.generation
             await _commit(local, subscription_id, offset, generation=generation)
-        except RequestRefused as refused:
-            if refused.reason != "STALE_GENERATION":  # somebody got the partition meanwhile
-                raise
-        else:
             return known.position
     text = f"partition {local.partition} does not know the subscription yet: create it again"
     raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)

@@ -274,8 +274,7 @@ def test_whoever_pulls_and_dies_leaves_nothing_behind() -> None:
         leader = queue_leader(cluster)
         consumer = AttachedConsumer(
             own.OpenConsumer(session_id="dead/1", lease_ms=30_000),
-            partition=0,
-            last_lease_id=0,
+            own.AttachPartition(),
             changed=lambda _: None,
             wake=leader.wake,
         )

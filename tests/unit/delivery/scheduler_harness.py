@@ -110,8 +110,7 @@ def _selector(credit: Iterable[int]) -> ConsumerSelector:
     for number, records in enumerate(credit, 1):
         consumer = AttachedConsumer(
             pb.OpenConsumer(message_bytes_max=4_000_000, session_timeout_ms=5_000),
-            partition=0,
-            last_lease_id=0,
+            pb.AttachPartition(),
             changed=lambda _: None,
             wake=lambda: None,
         )

@@ -7,15 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.delivery.stream.assignor import EARLY_MS, ConsumerGroup, SharingConsumer
+from node.v1.share_pb2 import ShareRequest
 
 
 def hear(
     members: ConsumerGroup, name: str, owned: list[int] | None = None, **fields: object
 ) -> None:
     """`owned` None = what it was told to have."""
-    heard = {"timeout_ms": 5_000, "silent_ms": 0, "wanted": (), **fields}
+    heard = {"session_timeout_ms": 5_000, "silent_ms": 0, "wanted": (), **fields}
     has = members.share_of(name) if owned is None else owned
-    members.record_heartbeat(name, owned=has, **heard)  # type: ignore[arg-type]
+    members.record_heartbeat(ShareRequest(session_id=name, owned=has, **heard))
 
 
 def shares(members: ConsumerGroup, names: str) -> list[list[int]]:

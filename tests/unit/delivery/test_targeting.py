@@ -68,7 +68,7 @@ class TargetedQueue(ScheduledQueue):
             is_pooled=True,
         )
         consumer = AttachedConsumer(
-            opened, partition=0, last_lease_id=0, changed=lambda _: None, wake=lambda: None
+            opened, pb.AttachPartition(), changed=lambda _: None, wake=lambda: None
         )
         self.scheduler.targeting.add(consumer)
         self.table.add(consumer)

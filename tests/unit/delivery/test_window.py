@@ -28,8 +28,7 @@ class Leader:
         self.reports: deque[pb.SupplyReport] = deque()
         self.consumer = AttachedConsumer(
             pb.OpenConsumer(message_bytes_max=1_000_000, is_pooled=is_pooled),
-            partition=partition,
-            last_lease_id=0,
+            pb.AttachPartition(partition=partition),
             changed=lambda _consumer: None,
             wake=lambda: None,
         )

@@ -6,6 +6,7 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from node.base.filters.cel import ORDERS
 from node.base.filters.java_values import JavaInt, UntypedText
 from node.base.filters.selector.like import LikePattern
 from node.base.filters.selector.operations import (
@@ -21,12 +22,6 @@ from node.base.filters.selector.values import COMPARED_PER_US, Values
 
 Evaluate = Callable[[Values], Any]
 
-ORDERS: dict[str, Callable[[Any, Any], bool]] = {
-    "<": operator.lt,
-    "<=": operator.le,
-    ">": operator.gt,
-    ">=": operator.ge,
-}
 _depth_of: Callable[[Expression], int] = operator.attrgetter("depth")
 _TEXTS = (str, UntypedText)
 _INTEGERS = (JavaInt, int)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import re
 from typing import NoReturn
 
+from node.base.filters.cel import ORDERS
 from node.base.filters.selector import expressions as build
-from node.base.filters.selector.expressions import ORDERS, Evaluate, Expression
+from node.base.filters.selector.expressions import Evaluate, Expression
 from node.base.filters.selector.like import LikePattern
 from node.base.filters.selector.tokens import SelectorError, Token, number_of, tokens_of, unquoted
 

@@ -22,7 +22,7 @@ class ActivityMeter:
     """
 
     def __init__(self, context: QueueContext) -> None:
-        self._queue, self._store = context.queue, context.store
+        self._queue, self._store = context.queue, context.reader.store
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
         self._latest = self._totals()

@@ -71,9 +71,10 @@ class ConsumerTable:
 
     def take_volunteers(self) -> list[AttachedConsumer]:
         """Returns the consumers that have asked for a suspect since the last call."""
-        volunteers, self._volunteers = [one for one in self._volunteers if one.volunteers], {}
+        volunteers = [one for one in self._volunteers if one.isolation.volunteers]
+        self._volunteers = {}
         for consumer in volunteers:
-            consumer.volunteers = False
+            consumer.isolation.volunteers = False
         return volunteers
 
     def add(self, consumer: AttachedConsumer) -> None:
@@ -145,9 +146,8 @@ class ConsumerTable:
         session = self._queue.sessions.get(number)
         if session is None or not session.timeout_ms:
             return False
-        return self.active_session_id in ("", session.session_id) and self.census.is_consumer(
-            number
-        )
+        is_served = self.active_session_id in ("", session.session_id)
+        return is_served and self.census.is_consumer(number)
 
     @property
     def is_handing_over(self) -> bool:
@@ -240,13 +240,14 @@ class ConsumerTable:
         for consumer in changed:
             if consumer.number:
                 group = self._groups[consumer.limits, consumer.is_pooled]
-                has_backlog = group.has_backlog or (has_suspects and consumer.awaits_suspect)
+                has_suspect = has_suspects and consumer.isolation.awaits_suspect
+                has_backlog = group.has_backlog or has_suspect
                 has_backlog = consumer.has_offer or (has_backlog and not consumer.selector)
                 has_backlog |= consumer.has_inherited_leases
                 consumer.set_backlog(has_backlog and consumer.phase is not STANDBY)
 
     def _credit_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None
-        if consumer.volunteers:
+        if consumer.isolation.volunteers:
             self._volunteers[consumer] = None
         self.selector.update(consumer)

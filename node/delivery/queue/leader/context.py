@@ -5,13 +5,32 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from node.delivery.queue.leader.consumer_table import ConsumerTable
+from node.delivery.queue.leader.isolation import SuspectIsolation
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.subscription_settings import QueueSettings
-from node.store.replica.store import PartitionStore
 
 
 class QueueContext(NamedTuple):
     queue: Queue  # The leader only reads it.
-    store: PartitionStore
+    reader: BatchReader
     settings: Callable[[], QueueSettings]  # returns the current ones
     wake: Callable[[], None]  # requests a turn
+    consumers: ConsumerTable
+    isolation: SuspectIsolation
+    scheduler: LeaseScheduler
+
+
+class LeaderPart:
+    """Gives a part of a queue's leader the shared context as its own attributes."""
+
+    def __init__(self, context: QueueContext) -> None:
+        self._queue = context.queue
+        self._store = context.reader.store
+        self._settings = context.settings
+        self._wake = context.wake
+        self._consumers = context.consumers
+        self._isolation = context.isolation
+        self._scheduler = context.scheduler

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import asyncio
 
-from node.delivery.queue.leader.context import QueueContext
-from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.partition.queues.turn import QueueTurn
 
 
-class DeadLetterProgress:
+class DeadLetterProgress(LeaderPart):
     """Repeats the mover's progress in every turn until the state machine has removed those rows.
 
     Waiters resume after a turn that leaves no moved dead letter behind, or when the leader ends.
     """
 
-    def __init__(self, context: QueueContext, scheduler: LeaseScheduler) -> None:
-        self._queue, _, self._settings, self._wake = context
-        self._scheduler = scheduler
+    def __init__(self, context: QueueContext) -> None:
+        super().__init__(context)
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
         self._waiters: list[asyncio.Future[None]] = []
         self._has_ended = False

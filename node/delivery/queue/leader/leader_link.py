@@ -20,9 +20,9 @@ from node.base.work.budget import SLICE_US
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.supply import SupplyWatcher
 from node.delivery.queue.scheduling.attached import AttachedConsumer
-from node.delivery.queue.scheduling.messages import delivery_of
+from node.delivery.queue.scheduling.messages import leased_batch
 from node.log.read.request import record_skipped
-from node.partition.offset_bits import first_bit
+from node.partition.offset_bits import first_bit, runs
 from node.partition.queues.presence import SessionPresence
 from node.partition.queues.rows import Lease
 from node.store.replica.local import LocalReplica
@@ -141,15 +141,7 @@ class LeaderLink:
         except (NotLeader, RequestRefused) as error:
             self._reject(request.partition, error)
             return
-        consumer = AttachedConsumer(
-            opened,
-            partition=request.partition,
-            last_lease_id=request.last_lease_id,
-            is_reattaching=request.comes_back,
-            is_shared=request.HasField("presence"),
-            changed=self._mark_changed,
-            wake=leader.wake,
-        )
+        consumer = AttachedConsumer(opened, request, self._mark_changed, leader.wake)
         self._attached[request.partition] = AttachedPartition(local, leader, consumer)
         leader.attach(consumer)
         if consumer.is_shared:
@@ -296,17 +288,28 @@ class AttachedPartition:
         if lease.expires_at_ms and replica.leader_term:
             now = replica.stamp()
             expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
-        delivery = delivery_of(
-            lease_id,
-            lease,
-            stored,
-            reader,
-            consumer.limits,
-            partition=consumer.partition,
-            topic_id=self.leader.topic_id,
-            leader_term=self.local.group.term,
-            expires_at_ms=expires_at_ms,
-        )
+        leased = list(runs(lease.base_offset, lease.bits))
+        base_offset, batch = leased_batch(lease, leased, stored, reader, consumer.limits)
         if lease.history.delivery_count == 1:
             replica.count_delivery(stored)
-        return delivery
+        return wire.Delivery(
+            partition=consumer.partition,
+            base_offset=base_offset,
+            next_offset=leased[-1][1] + 1,
+            append_time_ms=stored.append_time_ms,
+            batch=batch,
+            ranges=[
+                wire.DeliveryRange(
+                    first=first,
+                    last=last,
+                    delivery_count=lease.history.delivery_count,
+                    failed_attempts=lease.history.failed_attempts,
+                    first_delivered_at_ms=lease.history.first_delivered_at_ms,
+                )
+                for first, last in leased
+            ],
+            lease_id=lease_id,
+            lease_expires_at_ms=expires_at_ms,
+            leader_epoch=self.local.group.term,
+            topic_id=self.leader.topic_id,
+        )

@@ -5,8 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.leader.census import ConsumerCensus
-from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
 from node.delivery.queue.leader.idle_mark import QueueIdleMark
 from node.delivery.unused import expires_in_ms
@@ -30,7 +29,7 @@ class Usage(Enum):
     ABANDONED = auto()  # The leader admits no consumer until the queue is deleted.
 
 
-class QueueLifetime:
+class QueueLifetime(LeaderPart):
     """Measures idleness in the time that this leader has run, continuing from the QueueIdleMark.
 
     Only the dead letters of messages that were stored when the queue became unused delay its
@@ -38,17 +37,13 @@ class QueueLifetime:
     """
 
     def __init__(
-        self,
-        context: QueueContext,
-        census: ConsumerCensus,
-        dead_letters: DeadLetterProgress,
-        mark: QueueIdleMark,
+        self, context: QueueContext, dead_letters: DeadLetterProgress, mark: QueueIdleMark
     ) -> None:
+        super().__init__(context)
         self.usage = Usage.IN_USE
         self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
         self.waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
-        self._queue, self._store, self._settings, _ = context
-        self._census = census
+        self._census = context.consumers.census
         self._dead_letters = dead_letters
         self._pulls_seen = 0
         self._mark = mark

@@ -6,13 +6,11 @@ from collections.abc import Callable, Sequence
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.rpc.errors import refused_of
-from node.delivery.queue.leader.consumer_table import ConsumerTable
-from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.reserve import Reserve
-from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Stamp
@@ -24,7 +22,7 @@ EXPIRED = "expired"
 MAXLEN = "maxlen"
 
 
-class LeasePlanner:
+class LeasePlanner(LeaderPart):
     """Runs the scheduler for turns and Appends, and decides when another run is needed.
 
     Every run begins an entry in the consumer table, which discards the grants of a rejected entry
@@ -34,15 +32,11 @@ class LeasePlanner:
     def __init__(
         self,
         context: QueueContext,
-        consumers: ConsumerTable,
-        scheduler: LeaseScheduler,
         supply: SupplyReporter,
         hold: QueueHold | None,
         on_damage: Callable[[StorageError], None],
     ) -> None:
-        self._queue, self._store, self._settings, self._wake = context
-        self._consumers = consumers
-        self._scheduler = scheduler
+        super().__init__(context)
         self._supply = supply
         self._hold = hold
         self._on_damage = on_damage

@@ -13,10 +13,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import StorageError
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.leader import legacy_turns
 from node.delivery.queue.leader.activity import ActivityMeter
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.context import QueueContext
@@ -80,23 +80,21 @@ class QueueLeader:
         self._on_dead_letters = on_dead_letters
         self._synced_below = queue.next_id  # a row id
 
-        context = QueueContext(queue, reader.store, settings, wake)
         consumers = self.consumers = ConsumerTable(queue)
         isolation = SuspectIsolation(queue, consumers)
         scheduler = LeaseScheduler(queue, reader, settings(), isolation, consumers.is_owner)
         self.scheduler = scheduler
-        self.supply = SupplyReporter(context, consumers)
+        context = QueueContext(queue, reader, settings, wake, consumers, isolation, scheduler)
+        self.supply = SupplyReporter(context)
         self.activity = ActivityMeter(context)
         self.lease_expiry = LeaseExpiry(queue)
-        self.dead_letters = DeadLetterProgress(context, scheduler)
+        self.dead_letters = DeadLetterProgress(context)
         self.idle_mark = idle_mark
-        self.lifetime = QueueLifetime(context, consumers.census, self.dead_letters, idle_mark)
-        self.reserves = LeaseReserves(context, consumers, scheduler, isolation)
-        self.sessions = QueueSessions(
-            context, consumers, scheduler, isolation, self.lifetime, self.reserves
-        )
-        self.settlements = QueueSettlements(context, reader, self.sessions, random)
-        self.planner = LeasePlanner(context, consumers, scheduler, self.supply, hold, on_damage)
+        self.lifetime = QueueLifetime(context, self.dead_letters, idle_mark)
+        self.reserves = LeaseReserves(context)
+        self.sessions = QueueSessions(context, self.lifetime, self.reserves)
+        self.settlements = QueueSettlements(context, self.sessions, random)
+        self.planner = LeasePlanner(context, self.supply, hold, on_damage)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
 
     @property
@@ -259,9 +257,14 @@ class QueueLeader:
             # A request takes many iterations of the loop, and would wait for a slice in each.
             self._wake_later()
         self.sessions.add_to(turn, batch)
-        self.settlements.add_to(turn, settings, batch, self.scheduler, requeues=requeues)
+        self.settlements.add_to(turn, settings, batch, requeues=requeues)
         self.dead_letters.add_to(turn)
-        legacy_turns.downgrade(turn, self.reader.store.machine.machine_version)
+        # Fields that an older machine version lacks would make an empty turn an entry.
+        version = self.reader.store.machine.machine_version
+        if version < features.DECLARED_QUEUES:
+            turn.presence, turn.had_consumer, turn.purged_below = (), False, 0
+        if version < features.FAILED_ATTEMPTS:
+            turn.keeps_attempts, turn.reasons, turn.retry_rows_max = False, (), 0
         if turn != QueueTurn(self.queue.number, settings.failed_attempts_max):
             return turn
         self.settlements.turn_ended(b"")

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Protocol
 
 from cluster.api import NotLeader, RandomSource
 from cluster.interfaces import CorruptEntry, StorageError
@@ -20,6 +19,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import SLOW_RETRY_S, every
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.peer_channel import PeerCall
 from node.base.work.budget import WorkBudget
 from node.delivery.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
 from node.delivery.queue.leader.leader_link import LeaderLink
@@ -35,12 +35,6 @@ from node.v1 import consume_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.25
-
-
-class LinkCall(Protocol):
-    """Sends the responses of a streaming call."""
-
-    async def write(self, response: Any) -> None: ...
 
 
 class DispatcherRegistry:
@@ -120,7 +114,7 @@ class DispatcherRegistry:
         """Returns a new link for the node that serves a consumer."""
         return LeaderLink(self.queue_leader, self._router.repair)
 
-    async def serve(self, requests: AsyncIterator[pb.ConsumeLinkRequest], call: LinkCall) -> None:
+    async def serve(self, requests: AsyncIterator[pb.ConsumeLinkRequest], call: PeerCall) -> None:
         """Serves a link that another node has opened."""
         link = self.link()
 

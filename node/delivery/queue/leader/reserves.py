@@ -10,9 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
 from cluster import features
-from node.delivery.queue.leader.consumer_table import ConsumerTable
-from node.delivery.queue.leader.context import QueueContext
-from node.delivery.queue.leader.isolation import SuspectIsolation
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.lease_ahead import (
     PROMPT_S,
@@ -21,7 +19,6 @@ from node.delivery.queue.scheduling.lease_ahead import (
     may_lease_ahead,
 )
 from node.delivery.queue.scheduling.reserve import ACK_LINGER_S, RESERVE_RECORDS_MAX, Reserve
-from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.offset_bits import first_bit
 from node.partition.queues.rows import Lease
 from node.v1 import consume_pb2 as pb
@@ -30,7 +27,7 @@ WINDOW_RECORDS_MAX = 16  # A larger window hides the Raft round by itself, with 
 _INHERITED_TICKS = 40  # A consumer has no credit until all of its partitions have a leader.
 
 
-class LeaseReserves:
+class LeaseReserves(LeaderPart):
     """Keeps the reserves of one queue by session. A reserve can outlive its consumer.
 
     Only this leader knows that a lease was never sent. A reserve that is not used in time is
@@ -38,17 +35,8 @@ class LeaseReserves:
     is applied, so later records do not overtake those that return.
     """
 
-    def __init__(
-        self,
-        context: QueueContext,
-        consumers: ConsumerTable,
-        scheduler: LeaseScheduler,
-        isolation: SuspectIsolation,
-    ) -> None:
-        self._queue, self._store, self._settings, self._wake = context
-        self._consumers = consumers
-        self._scheduler = scheduler
-        self._isolation = isolation
+    def __init__(self, context: QueueContext) -> None:
+        super().__init__(context)
         self._reserves: dict[int, Reserve] = {}
         self._filling: list[Reserve] = []  # those offered to the latest turn
         self._releasing: list[Reserve] = []  # those that the latest turn releases
@@ -170,11 +158,10 @@ class LeaseReserves:
         The last ones may be the reserve of an earlier leader, so they wait for credit again.
         """
         leases, reserve = self._queue.leases, self._reserves.get(number)
-        missed = [one for one in self._queue.leases_of[number] if one > consumer.last_lease_id]
+        last_id = consumer.request.last_lease_id
+        missed = [one for one in self._queue.leases_of[number] if one > last_id]
         if reserve is not None and reserve.is_in_use:
-            while reserve.leases and reserve.leases[0][0] <= consumer.last_lease_id:
-                if reserve.is_returning:
-                    break
+            while reserve.leases and reserve.leases[0][0] <= last_id and not reserve.is_returning:
                 reserve.leases.popleft()  # An outdated stream of the session had not received it.
                 reserve.waiting_time.taken += 1
             reserved = {lease_id for lease_id, _ in reserve.leases}

@@ -11,15 +11,12 @@ from itertools import islice
 from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.leader.consumer_table import ConsumerTable
-from node.delivery.queue.leader.context import QueueContext
-from node.delivery.queue.leader.isolation import SuspectIsolation
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import QueueLifetime, abandoned, is_only_partition
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.session_closings import SessionClosings
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer
-from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.queues.presence import SessionPresence
 from node.partition.queues.rows import Lease
 from node.partition.queues.turn import QueueTurn, SessionOpening
@@ -32,7 +29,7 @@ _SESSION_ENDED = (
 )
 
 
-class QueueSessions:
+class QueueSessions(LeaderPart):
     """Keeps the attached consumers consistent with the replicated sessions.
 
     A session has at most one consumer here, and keeps its leases while it has none. A consumer
@@ -41,19 +38,10 @@ class QueueSessions:
     """
 
     def __init__(
-        self,
-        context: QueueContext,
-        consumers: ConsumerTable,
-        scheduler: LeaseScheduler,
-        isolation: SuspectIsolation,
-        lifetime: QueueLifetime,
-        reserves: LeaseReserves,
+        self, context: QueueContext, lifetime: QueueLifetime, reserves: LeaseReserves
     ) -> None:
+        super().__init__(context)
         self.closings = SessionClosings(context)
-        self._queue, self._store, self._settings, self._wake = context
-        self._consumers = consumers
-        self._isolation = isolation
-        self._scheduler = scheduler
         self._lifetime = lifetime
         self._reserves = reserves
         self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
@@ -68,7 +56,7 @@ class QueueSessions:
         if former is not None:
             # A node that was cut off may not know yet that its consumer has moved to another node.
             opened_at_ms = consumer.session.opened_at_ms
-            is_older = consumer.is_reattaching and opened_at_ms < former.session.opened_at_ms
+            is_older = consumer.request.comes_back and opened_at_ms < former.session.opened_at_ms
             replaced = consumer if is_older else former
             replaced.detach(
                 RequestRefused("SESSION_REPLACED", "the session was opened again elsewhere")
@@ -246,7 +234,7 @@ class QueueSessions:
         """Binds the consumer to its session, if that is open, and resends the leases it missed."""
         number = self._queue.session_numbers.get(consumer.session.session_id)
         if number is None:
-            if consumer.last_lease_id:
+            if consumer.request.last_lease_id:
                 self._reject(consumer, RequestRefused("SESSION_EXPIRED", _SESSION_ENDED))
             return
         self.closings.timeouts.record_heartbeat(number)

@@ -8,14 +8,12 @@ from collections.abc import Sequence
 from cluster import features
 from cluster.api import RandomSource
 from node.delivery.queue.leader.ack_batching import AckBatcher
-from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.late_settlements import LateSettlements
 from node.delivery.queue.leader.reclaims import LeaseReclaims
 from node.delivery.queue.leader.sessions import QueueSessions
 from node.delivery.queue.leader.settle_calls import SettleCall, SettlementBatch
 from node.delivery.queue.scheduling.attached import AttachedConsumer
-from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.commands import Stamp
 from node.partition.queues.turn import QueueTurn
 from node.store.metadata.topics.subscription_settings import QueueSettings
@@ -27,7 +25,7 @@ _JITTER_PERCENT = 20  # Records that failed together are not all retried togethe
 _ROUNDING_DIVISOR = 64  # A retry may be late by this fraction of its delay, to share a row.
 
 
-class QueueSettlements:
+class QueueSettlements(LeaderPart):
     """Holds each call until it has a result: first as waiting, then as part of the turn in flight.
 
     Calls enter turns in the order of their arrival and are never split. Those of a failed turn
@@ -35,17 +33,13 @@ class QueueSettlements:
     """
 
     def __init__(
-        self,
-        context: QueueContext,
-        reader: BatchReader,
-        sessions: QueueSessions,
-        random: RandomSource,
+        self, context: QueueContext, sessions: QueueSessions, random: RandomSource
     ) -> None:
-        self._queue, self._store, _, self._wake = context
+        super().__init__(context)
         self.acks = AckBatcher(context.wake)
         self.purged_below = 0  # The latest purge spared the leases with lower ids.
         self._late = LateSettlements(context.queue)
-        self.reclaims = LeaseReclaims(context.queue, reader, self._late)
+        self.reclaims = LeaseReclaims(context.queue, context.reader, self._late)
         self._sessions = sessions
         self._random = random
         self._waiting: list[SettleCall] = []
@@ -128,15 +122,10 @@ class QueueSettlements:
             returned[at + 4] = due_at_ms if delay_ms else 0
 
     def add_to(
-        self,
-        turn: QueueTurn,
-        settings: QueueSettings,
-        batch: SettlementBatch,
-        scheduler: LeaseScheduler,
-        *,
-        requeues: bool,
+        self, turn: QueueTurn, settings: QueueSettings, batch: SettlementBatch, *, requeues: bool
     ) -> None:
         """Adds the batch, and the rules for retries if the turn may return records to the queue."""
+        backlog = self._scheduler.backlog
         turn.settled, turn.settles_waiting = tuple(batch.settled), bool(batch.late_acks)
         turn.returned, turn.given_up = tuple(batch.returned), tuple(batch.given_up)
         turn.extended, turn.extended_ranges = tuple(batch.extended), tuple(batch.extended_ranges)
@@ -146,12 +135,12 @@ class QueueSettlements:
             turn.undelivered, turn.purged_below = tuple(batch.undelivered), self.purged_below
         turn.interrupted = tuple(batch.interrupted)
         if batch.reclaimed:
-            turn.reclaimed = self.reclaims.column(batch.reclaimed, scheduler.backlog.key_order)
+            turn.reclaimed = self.reclaims.column(batch.reclaimed, backlog.key_order)
         if requeues:
             turn.counts_every_delivery = settings.count_every_delivery
             turn.keeps_attempts, turn.reasons = True, tuple(batch.reasons)
             # With keys or late acknowledgements, the leader has to know each record's row.
-            has_groups = (groups := scheduler.backlog.groups) is not None and not groups.is_unused
+            has_groups = (groups := backlog.groups) is not None and not groups.is_unused
             if not (settings.ordered_by_key or settings.accept_late_acks or has_groups):
                 turn.retry_rows_max = _RETRY_ROWS_MAX
                 self._late.reset()

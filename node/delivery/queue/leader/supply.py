@@ -10,8 +10,7 @@ from math import inf
 from typing import NamedTuple
 
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.leader.consumer_table import ConsumerTable
-from node.delivery.queue.leader.context import QueueContext
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.consumers import Supply
 from node.v1 import consume_pb2 as pb
@@ -32,7 +31,7 @@ class _Wait(NamedTuple):
     woken: asyncio.Future[None]
 
 
-class SupplyReporter:
+class SupplyReporter(LeaderPart):
     """Notifies each watcher when the supply has changed enough to affect where credit goes.
 
     A count is repeated when it has doubled or halved, or when half of it was granted. Draining a
@@ -40,12 +39,11 @@ class SupplyReporter:
     leader ends.
     """
 
-    def __init__(self, context: QueueContext, consumers: ConsumerTable) -> None:
-        self._queue, self._store, _, self._wake = context
+    def __init__(self, context: QueueContext) -> None:
+        super().__init__(context)
         self.current = Supply(is_partial=True)
         self.watchers: dict[SupplyWatcher, None] = {}
         self.pulls: set[AttachedConsumer] = set()  # being served now
-        self._consumers = consumers
         self._report = pb.SupplyReport()
         self._terms = 0, 0, ""
         self._granted_at_report = self._granted_at_tick = 0

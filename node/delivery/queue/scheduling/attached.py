@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from node.base.rpc.errors import RequestRefused
@@ -40,6 +41,25 @@ class ConsumerPhase(Enum):
 NEW, OPENING, SERVED, STANDBY, DETACHED = ConsumerPhase
 
 
+@dataclass(slots=True)
+class _Renewal:
+    """Holds the unspent credit of the records that the unapplied entry at `index` acknowledges."""
+
+    index: int = 0
+    records: int = 0
+    size: int = 0
+
+
+@dataclass(slots=True)
+class _Isolation:
+    """Tracks whether a consumer can take a suspect, a record that may have crashed another one."""
+
+    requested: int = 0  # the number of the latest request for a window of one record
+    confirmed: int = 0  # the number that its node has confirmed
+    volunteers: bool = False  # It is idle in all partitions and asks for a suspect.
+    awaits_suspect: bool = False
+
+
 def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
     pulls = not session.session_timeout_ms  # its records come with receipts
     receipt_bytes = RECEIPT_BYTES_MAX if pulls else 0
@@ -60,20 +80,15 @@ class AttachedConsumer:
     def __init__(
         self,
         session: pb.OpenConsumer,
-        *,
-        partition: int,
-        last_lease_id: int,
+        request: pb.AttachPartition,
         changed: Callable[[AttachedConsumer], None],
         wake: Callable[[], None],
-        is_reattaching: bool = False,
-        is_shared: bool = False,
     ) -> None:
-        # These describe the consumer, and never change.
+        # These describe the consumer, and never change. Copies are faster to read than messages.
         self.session = session
-        self.partition = partition
-        self.last_lease_id = last_lease_id  # the last lease that a resumed session has received
-        self.is_reattaching = is_reattaching  # The same stream was attached here before.
-        self.is_shared = is_shared  # It stands for several consumers of a protocol adapter.
+        self.request = request
+        self.partition = request.partition
+        self.is_shared = request.HasField("presence")  # by several consumers of a protocol adapter
         self.is_pooled = session.is_pooled  # Its node sends credit according to supply reports.
         self.limits = limits_of(session)
         self.priority = session.priority
@@ -86,7 +101,7 @@ class AttachedConsumer:
         # The serving node receives a copy of `_state` whenever `_is_state_due`.
         backlog = _IDLE if self.is_pooled else _MORE_COMES
         self._state = pb.ConsumerState(
-            partition=partition, is_pooled=self.is_pooled, backlog=backlog
+            partition=self.partition, is_pooled=self.is_pooled, backlog=backlog
         )
         self._is_state_due = False
         self.unsent: deque[int] = deque()  # the ids of committed leases
@@ -95,7 +110,7 @@ class AttachedConsumer:
         # These hold the credit of log entries that are proposed but not applied.
         self._proposed: deque[tuple[int, int]] = deque()  # the index and records of each grant
         self.proposed_records = 0  # the sum of those records
-        self._renewal_index = self._renewed_records = self._renewed_bytes = 0  # see `renew`
+        self._renewal = _Renewal()
 
         # ConsumerSelector and Targeting choose the next consumer by these.
         self.weight = 1  # the consumers that share its session
@@ -109,10 +124,7 @@ class AttachedConsumer:
         self.prompt_acks = 0  # in a row
         self.reserve: Reserve | None = None
 
-        # SuspectIsolation delivers a suspect, a record that may have crashed a consumer, alone.
-        self.volunteers = False  # It is idle in all partitions and asks for a suspect.
-        self.awaits_suspect = False
-        self._isolation_count = self._confirmed_isolation = 0
+        self.isolation = _Isolation()
 
         self.credit_changed: Callable[[AttachedConsumer], None] = lambda _consumer: None
         self._changed = changed
@@ -120,7 +132,7 @@ class AttachedConsumer:
 
     @property
     def is_active(self) -> bool:
-        is_draining = self._state.isolation > self._confirmed_isolation
+        is_draining = self._state.isolation > self.isolation.confirmed
         return self.phase is SERVED and not (is_draining or self._state.has_groups)
 
     @property
@@ -129,7 +141,7 @@ class AttachedConsumer:
 
     @property
     def is_in_flight(self) -> bool:
-        return bool(self._proposed or self._renewal_index)
+        return bool(self._proposed or self._renewal.index)
 
     @property
     def has_backlog(self) -> bool:
@@ -155,11 +167,11 @@ class AttachedConsumer:
         """Returns how many records it may be granted. One always fits into the remaining bytes."""
         if len(self.unsent) >= _UNSENT_MAX or (self.reserve is not None and self.reserve.is_in_use):
             return 0
-        return self._unused()[0] + self._renewed_records
+        return self._unused()[0] + self._renewal.records
 
     @property
     def bytes_left(self) -> int:
-        return self._unused()[1] + self._renewed_bytes
+        return self._unused()[1] + self._renewal.size
 
     def _unused(self) -> tuple[int, int]:
         state = self._state
@@ -174,8 +186,8 @@ class AttachedConsumer:
         state = self._state
         is_recall = allow.records < state.allowed_records or allow.bytes < state.allowed_bytes
         state.allow_number = allow.number
-        self._confirmed_isolation = allow.isolation
-        self.volunteers = allow.volunteers
+        self.isolation.confirmed = allow.isolation
+        self.isolation.volunteers = allow.volunteers
         state.allowed_records = max(allow.records, state.given_records)
         state.allowed_bytes = max(allow.bytes, state.given_bytes)
         if is_recall or not self._unused()[0]:
@@ -193,28 +205,27 @@ class AttachedConsumer:
     def renew(self, index: int, records: int) -> None:
         """Makes the credit of records that the entry at `index` acknowledges available at once."""
         state = self._state
-        self._renewal_index = index
-        self._renewed_records += records
-        self._renewed_bytes += records * max(1, -(-state.held_bytes // max(1, state.held_records)))
+        self._renewal.index = index
+        self._renewal.records += records
+        self._renewal.size += records * max(1, -(-state.held_bytes // max(1, state.held_records)))
         self.credit_changed(self)
 
     def propose(self, index: int, records: int, size: int) -> None:
         """Spends credit, renewed credit first, on a grant in the entry at `index`."""
         self._proposed.append((index, records))
         self.proposed_records += records
-        renewed_records = min(records, self._renewed_records)
-        renewed_bytes = min(size, self._renewed_bytes)
-        self._renewed_records -= renewed_records
-        self._renewed_bytes -= renewed_bytes
-        if not self._renewed_records and self._renewed_bytes > size:
+        renewed_records = min(records, self._renewal.records)
+        renewed_bytes = min(size, self._renewal.size)
+        self._renewal.records -= renewed_records
+        self._renewal.size -= renewed_bytes
+        if not self._renewal.records and self._renewal.size > size:
             # Smaller records have replaced larger ones, so the window may have room for more.
-            self._state.held_bytes = max(size, self._state.held_bytes - self._renewed_bytes)
+            self._state.held_bytes = max(size, self._state.held_bytes - self._renewal.size)
             self._report()
-        if not (self._renewed_records and self._renewed_bytes):
-            self._renewed_records = self._renewed_bytes = 0
-        if records == renewed_records and size == renewed_bytes:
-            return
-        self._spend(records - renewed_records, size - renewed_bytes)
+        if not (self._renewal.records and self._renewal.size):
+            self._renewal.records = self._renewal.size = 0
+        if records > renewed_records or size > renewed_bytes:
+            self._spend(records - renewed_records, size - renewed_bytes)
 
     def pay(self, lease_id: int, size: int) -> None:
         """Spends credit on a lease of its reserve, and sends it."""
@@ -250,16 +261,16 @@ class AttachedConsumer:
         while self._proposed and self._proposed[-1][0] >= index:
             self.proposed_records -= self._proposed.pop()[1]
             self._wake()
-        if self._renewal_index >= index:
+        if self._renewal.index >= index:
             self._end_renewal()
 
     def sync(self, applied_index: int, leased_records: int, leases: Mapping[int, Lease]) -> None:
         """Takes the number of records that the session holds from the state machine."""
         while self._proposed and self._proposed[0][0] <= applied_index:
             self.proposed_records -= self._proposed.popleft()[1]
-        if self._renewal_index > applied_index:
+        if self._renewal.index > applied_index:
             return  # reporting its records as free would let their credit be spent twice
-        if self._renewal_index:
+        if self._renewal.index:
             self._end_renewal()
         state, held_records = self._state, leased_records + self.proposed_records
         if self.reserve is not None:
@@ -271,8 +282,8 @@ class AttachedConsumer:
             self._report()
 
     def _end_renewal(self) -> None:
-        is_unspent = self._renewed_records > 0
-        self._renewal_index = self._renewed_records = self._renewed_bytes = 0
+        is_unspent = self._renewal.records > 0
+        self._renewal.index = self._renewal.records = self._renewal.size = 0
         if is_unspent:
             self.credit_changed(self)
 
@@ -280,18 +291,18 @@ class AttachedConsumer:
 
     def begin_isolation(self) -> None:
         """Asks for a window of one record. The consumer is inactive until its node confirms."""
-        self._state.isolation = self._isolation_count = self._isolation_count + 1
+        self._state.isolation = self.isolation.requested = self.isolation.requested + 1
         self._report()
         self.credit_changed(self)
 
     def end_isolation(self) -> None:
-        self._state.isolation, self.awaits_suspect = 0, False
+        self._state.isolation, self.isolation.awaits_suspect = 0, False
         self._report()
         self.credit_changed(self)
 
     def await_suspect(self, is_ready: bool) -> None:
         """Records whether a suspect is ready, which counts as backlog for this consumer alone."""
-        self.awaits_suspect = is_ready and self.is_active
+        self.isolation.awaits_suspect = is_ready and self.is_active
         self.credit_changed(self)
 
     # --- lifecycle -------------------------------------------------------------------------------

@@ -150,7 +150,7 @@ class BacklogIndex:
         if not (self._tracked or self._changed or self._stale or keyed or self.next_at_ms):
             return True
         if self.groups is not None:
-            self.groups.set_time(now_ms)
+            self.groups.now_ms = now_ms
         if not self._track_changed():
             return False
         self.delay.advance(now_ms)

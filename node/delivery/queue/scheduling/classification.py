@@ -254,11 +254,8 @@ class Classifier:
         self, stored: RecordRow, first: int, wanted: int, count: int
     ) -> tuple[int, int]:
         """Narrows the result of `_filter`. A costly record may need several time slices."""
-        text, budget, records = (
-            self._settings.filter,
-            self._reader.budget,
-            self._reader.records(stored),
-        )
+        text, budget = self._settings.filter, self._reader.budget
+        records = self._reader.records(stored)
         passes, has_time = record_filter(text), budget.time_slice()
         cost_us = _HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
         for place in offsets_of(0, wanted):

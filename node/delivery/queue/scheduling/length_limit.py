@@ -260,9 +260,8 @@ def _among(overflow: Overflow | None, places: Sequence[int]) -> Overflow | None:
 def _is_stored(store: PartitionStore, append: Append) -> bool:
     """Returns whether the machine will answer the append as a repeat."""
     machine = store.machine
-    if append.dedup_id and machine.dedup.find(
-        append.dedup_id, machine.settings, machine.log_time_ms
-    ):
+    dedup_id = append.dedup_id
+    if dedup_id and machine.dedup.find(dedup_id, machine.settings, machine.log_time_ms):
         return True
     if append.producer is None:
         return False

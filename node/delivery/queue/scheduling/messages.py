@@ -1,18 +1,15 @@
-"""Builds the message that delivers a lease's records to its consumer."""
+"""Sizes and builds the batch that delivers a lease's records to its consumer."""
 
 from __future__ import annotations
 
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, records_of
 from node.base.records.compression import COMPRESSED, decompressed
-from node.base.records.ingest import BYTES_LIMIT
 from node.base.work.budget import BYTES_PER_US, LARGE_BYTES
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.read.request import ReceiveLimits
-from node.partition.offset_bits import runs
 from node.partition.queues.rows import Lease
 from node.store.replica.store import row_features
 from node.store.storage.record_index import RecordRow
-from node.v1 import wire_pb2 as wire
 
 # This covers the fields of a delivery besides its batch.
 ENVELOPE_BYTES = 4_096
@@ -26,53 +23,27 @@ def fits_whole(size: int, record_count: int, limits: ReceiveLimits) -> bool:
 
 def record_sizes(batch: bytes) -> list[int]:
     """Returns the encoded size of each record of a stored batch."""
-    records = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
+    records = records_of(batch)
     return [len(record) + RECORD_OVERHEAD_BYTES for record in records]
 
 
-def delivery_of(
-    lease_id: int,
+def leased_batch(
     lease: Lease,
+    runs: list[tuple[int, int]],
     row: RecordRow,
     reader: BatchReader,
     limits: ReceiveLimits,
-    *,
-    partition: int,
-    topic_id: str,
-    leader_term: int,
-    expires_at_ms: int | None,
-) -> wire.Delivery:
-    """Sends the whole stored batch if at least half of its records are leased, and otherwise only
-    those. `expires_at_ms` is by this node's wall clock."""
-    leased = list(runs(lease.base_offset, lease.bits))
+) -> tuple[int, bytes]:
+    """Returns the base offset and the batch to send. That is the whole stored batch if at least
+    half of its records are leased, and otherwise only the lease's `runs` of offsets."""
     base_offset, is_whole = row.base_offset, 2 * lease.bits.bit_count() >= row.record_count
     batch = reader.store.batch(row) if is_whole else b""
     if is_whole and row_features(row) & COMPRESSED and not limits.accepts_zstd:
         batch = decompressed(batch)
     if not (is_whole and fits_whole(len(batch), row.record_count, limits)):
-        places = [n - base_offset for first, last in leased for n in range(first, last + 1)]
+        places = [n - base_offset for first, last in runs for n in range(first, last + 1)]
         batch = reader.select(row, places)
-        base_offset = leased[0][0]
+        base_offset = runs[0][0]
     if len(batch) >= LARGE_BYTES:
         reader.budget.spend(len(batch) // BYTES_PER_US)
-    return wire.Delivery(
-        partition=partition,
-        base_offset=base_offset,
-        next_offset=leased[-1][1] + 1,
-        append_time_ms=row.append_time_ms,
-        batch=batch,
-        ranges=[
-            wire.DeliveryRange(
-                first=first,
-                last=last,
-                delivery_count=lease.history.delivery_count,
-                failed_attempts=lease.history.failed_attempts,
-                first_delivered_at_ms=lease.history.first_delivered_at_ms,
-            )
-            for first, last in leased
-        ],
-        lease_id=lease_id,
-        lease_expires_at_ms=expires_at_ms,
-        leader_epoch=leader_term,
-        topic_id=topic_id,
-    )
+    return base_offset, batch

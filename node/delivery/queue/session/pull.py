@@ -393,13 +393,8 @@ class PullService:
         if not is_repeat and not await _may_find_records(local, leader, request):
             return own.PullPartitionResponse()
         changed = asyncio.Event()
-        consumer = AttachedConsumer(
-            request.consumer,
-            partition=local.partition,
-            last_lease_id=0,
-            changed=lambda _consumer: changed.set(),
-            wake=leader.wake,
-        )
+        place = own.AttachPartition(partition=local.partition)
+        consumer = AttachedConsumer(request.consumer, place, lambda _: changed.set(), leader.wake)
         attached = AttachedPartition(local, leader, consumer)
         if request.consumer.key_runs:
             # Otherwise a run would end before the newest records of its key.
@@ -539,9 +534,8 @@ async def _may_find_records(
 
 def _has_records(leader: QueueLeader) -> bool:
     """Returns whether a new pull might be leased something."""
-    return (
-        leader.supply.current.records > 0 or leader.planner.has_records
-    ) and not leader.sessions.is_reserved()
+    has_supply = leader.supply.current.records > 0 or leader.planner.has_records
+    return has_supply and not leader.sessions.is_reserved()
 
 
 async def _look_selectively(
@@ -579,18 +573,14 @@ async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
     supply, due_ms = leader.supply, leader.next_due_ms(local.store.stamp())
     if supply.current.records and not (leader.is_idle or supply.current.is_partial):
         return
-    if (
-        leader.planner.has_records
-        or leader.lease_expiry.is_expiring
-        or (due_ms is not None and due_ms <= 0)
-    ):
+    expiry = leader.lease_expiry
+    is_due = due_ms is not None and due_ms <= 0
+    if leader.planner.has_records or expiry.is_expiring or is_due:
         leader.wake()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLASSIFY_S):
                 await supply.next_update()
-                while (
-                    supply.current.is_partial or leader.lease_expiry.is_expiring
-                ) and not leader.has_ended:
+                while (supply.current.is_partial or expiry.is_expiring) and not leader.has_ended:
                     leader.wake()
                     await supply.next_update()
                     if supply.current.records:

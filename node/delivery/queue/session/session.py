@@ -50,6 +50,8 @@ _CLOSE_S_MAX = 2.0
 _HEARTBEAT_S = 1.0
 _RELAY_TICKS = 2  # of _HEARTBEAT_S; an older heartbeat is not relayed
 _START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
+# A leader that detaches the consumer for one of these reasons ends its session.
+_FINAL_REASONS = ("SESSION_REPLACED", "SESSION_EXPIRED", "SUBSCRIPTION_NOT_FOUND", "QUOTA")
 
 
 class _SessionPhase(Enum):
@@ -494,7 +496,9 @@ class ConsumeSession:
                 self._stream.send(delivery=event)
                 await self._stream.until_deliveries_drain()
             case "state":
-                self._report_recovery(served)
+                if served.is_error_reported:
+                    served.is_error_reported = False
+                    self._stream.send_status(served.partition)
                 self.has_groups |= event.has_groups
                 self._credit.update(event)
                 self.on_change()
@@ -509,12 +513,7 @@ class ConsumeSession:
                 self._detached(served, RequestRefused.from_error(event.error))
 
     def _detached(self, served: ServedPartition, refused: RequestRefused) -> None:
-        if refused.reason in (
-            "SESSION_REPLACED",
-            "SESSION_EXPIRED",
-            "SUBSCRIPTION_NOT_FOUND",
-            "QUOTA",
-        ):
+        if refused.reason in _FINAL_REASONS:
             self._stream.refuse(refused)
             return
         if refused.reason == "NOT_LEADER" and served.leadership is not None:
@@ -538,11 +537,6 @@ class ConsumeSession:
     def _report_error(self, served: ServedPartition, refused: RequestRefused) -> None:
         served.is_error_reported = True
         self._stream.send_status(served.partition, refused.error)
-
-    def _report_recovery(self, served: ServedPartition) -> None:
-        if served.is_error_reported:
-            served.is_error_reported = False
-            self._stream.send_status(served.partition)
 
 
 def _is_attaching(served: ServedPartition) -> bool:

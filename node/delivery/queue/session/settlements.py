@@ -42,7 +42,6 @@ _COLUMNS = ("settled", "returned", "given_up", "extended")
 class _Round:
     """Holds one request to a partition, and for each column the indexes of its results."""
 
-    partition: int
     request: own.SettleRequest
     places: dict[str, list[int]] = field(default_factory=partial(defaultdict, list))
     named: set[int] = field(default_factory=set)  # leases
@@ -141,11 +140,7 @@ class SettlementForwarder:
                     return
                 plan.record(partition, answer.outcomes)
 
-        await ask_all(
-            list(plan.rounds),
-            ask,
-            comes_last=lambda partition: self._router.lacks_leader(topic, partition),
-        )
+        await ask_all(list(plan.rounds), ask, comes_last=partial(self._router.lacks_leader, topic))
 
     async def close_session(
         self, topic: Topic, partitions: Sequence[int], consumer: own.OpenConsumer, within_s: float
@@ -171,9 +166,8 @@ class SettlementForwarder:
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
-        return own.CloseSessionResponse(
-            was_open=await leader.sessions.closings.close(request.session_id)
-        )
+        was_open = await leader.sessions.closings.close(request.session_id)
+        return own.CloseSessionResponse(was_open=was_open)
 
 
 def plan_settlements(
@@ -215,7 +209,7 @@ def _plan(
                 rounds = by_partition[partition] = []
             if not rounds or rounds[-1].must_end_before(part):
                 request = own.SettleRequest(subscription_id=subscription_id)
-                rounds.append(_Round(partition, request))
+                rounds.append(_Round(request))
                 rounds[-1].must_end_before(part)
             _add(rounds[-1], part, name, results)
             if len(results) - yielded >= _RESULTS_PER_STEP:
@@ -236,7 +230,7 @@ def _add(
     headers = _headers(settlement.dead_letter, name) if action == "dead_letter" else b""
     has_ranges = settlement.ranges and action != "extend"  # an extension has a single result
     for first, count in _ranges(settlement, name) if has_ranges else [(0, 0)]:
-        result = pb.SettlementResult(partition=current.partition, lease_id=lease_id)
+        result = pb.SettlementResult(partition=settlement.partition, lease_id=lease_id)
         if count:
             result.range.first, result.range.last = first, first + count - 1
         results.append(result)

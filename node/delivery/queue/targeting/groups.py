@@ -105,7 +105,7 @@ class MessageGroups:
         self._oversized: list[Group] = []  # each with a block until another consumer comes
         self._early: list[Group] = []  # each with a block until the partition is no longer held
         self._changed: dict[Group, None] = {}
-        self._now_ms = 0
+        self.now_ms = 0
         self._ahead = _AHEAD_MIN
 
     @property
@@ -131,9 +131,6 @@ class MessageGroups:
 
     # --- following the rows ----------------------------------------------------------------------
 
-    def set_time(self, now_ms: int) -> None:
-        self._now_ms = now_ms
-
     def track_held(self, row_id: int) -> None:
         """Notes a new row that does not wait. A lease has groups only if the leader planned so."""
         queue = self._queue
@@ -149,7 +146,7 @@ class MessageGroups:
         if row is None:
             for group in list(self._parked_in.get(row_id, ())):
                 self._unpark(group, row_id, group.parked[row_id])
-        is_retry = row is not None and row.history.delivery_count and row.due_at_ms > self._now_ms
+        is_retry = row is not None and row.history.delivery_count and row.due_at_ms > self.now_ms
         if (claim := self._retries.get(row_id)) is not None:
             self._reduce(self._retries, row_id, claim, row.bits if row and is_retry else 0)
         elif is_retry:
@@ -209,7 +206,7 @@ class MessageGroups:
     def _index(self, row_id: int) -> None:
         queue = self._queue
         row = queue.held_row(row_id) or queue.waiting.get(row_id)
-        if isinstance(row, Waiting) and (row.due_at_ms <= self._now_ms or row_id in self._retries):
+        if isinstance(row, Waiting) and (row.due_at_ms <= self.now_ms or row_id in self._retries):
             return
         if row is None or not (by_key := self._keys_of(row)):
             return

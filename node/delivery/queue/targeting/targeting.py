@@ -349,9 +349,8 @@ class Targeting:
             for one in self._consumers.values():
                 one.note_groups()
             return True
-        offered = self._offer(consumer, head, row) & run_bits(
-            0, stored.next_offset - row.base_offset
-        )
+        in_batch = run_bits(0, stored.next_offset - row.base_offset)
+        offered = self._offer(consumer, head, row) & in_batch
         if scan is not None and len(scan.consumers) > 1:
             if scan not in shares:
                 weight = sum(one.weight for one in scan.consumers if one.records_left > 0)
@@ -401,11 +400,10 @@ class Targeting:
         """Deals with a record that is too large for the consumer."""
         row, backlog = self._available.rows[row_id], self._backlog
         scan = self._scan_of.get(consumer.number)
-        is_held_up = self.groups is not None and self.groups.hold_up(
-            stored, row.base_offset + place
-        )
+        offset = row.base_offset + place
+        is_held_up = self.groups is not None and self.groups.hold_up(stored, offset)
         if is_held_up or scan is not None:
-            consumer.skip(row.base_offset + place)
+            consumer.skip(offset)
             leases.count += 1
             if scan is not None and not is_held_up:
                 scan.matches.discard(row_id, 1 << place)
