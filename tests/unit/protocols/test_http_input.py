@@ -178,6 +178,7 @@ def test_http_connections_come_out_of_the_clients_descriptors(open_files):
 @pytest.mark.longer
 def test_neither_commands_nor_nodes_import_aiohttp_at_startup():
     code = (
-        "import sys, node.cli.root, node.cli.dev, node.server; sys.exit('aiohttp' in sys.modules)"
+        "import sys, node.cli.root, node.cli.nodes.dev, node.server.node;"
+        " sys.exit('aiohttp' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
