@@ -25,7 +25,9 @@ def preload():
     # Like any command, this sets the variables that gRPC reads when it is imported.
     with contextlib.redirect_stdout(io.StringIO()):
         root.run(["--help"])
-    for name in ("node.server.node", *(module for module, _ in root.COMMANDS.values())):
+    if hasattr(importlib.import_module("node.server"), "__path__"):  # It is a package from 0.3.0.
+        importlib.import_module("node.server.node")
+    for name, _ in root.COMMANDS.values():
         importlib.import_module(name)
 
 
