@@ -62,4 +62,4 @@ from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
 from quorumq.transaction import Transaction as Transaction
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
