@@ -1,8 +1,9 @@
-"""AdminService: topics."""
+"""Creates, alters, deletes and lists topics."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from cluster import features
@@ -10,7 +11,7 @@ from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
 from node.base.rpc.call import HOLD_S, Call, Deadline
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
 from node.base.rpc.paging import page
 from node.log.partition_growth.driver import GrowthDriver
@@ -67,7 +68,7 @@ class AdminTopics:
         topic, created_id = catalog.topic_by_name(name), ""
         if topic is None:
             if request.validate_only:
-                return pb.CreateTopicResponse(topic=self._would_be(make()))
+                return pb.CreateTopicResponse(topic=self._preview(make()))
             created_id = await self._create(make, deadline)
             topic = catalog.topic_by_name(name)
             if topic is None:
@@ -78,7 +79,7 @@ class AdminTopics:
         if existed:
             _refuse_other_settings(topic, config)
         if not request.validate_only:
-            await self._leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
+            await self._await_leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
         return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
 
     async def _ensure_version(self, config: pb.TopicConfig) -> None:
@@ -89,14 +90,11 @@ class AdminTopics:
             await self._router.ensure_cluster_version(features.COMPACTION)
 
     async def _create(self, make: Callable[[], t.CreateTopic], deadline: Deadline) -> str:
-        """The new topic's id; "" if somebody was quicker."""
-        try:
+        """Returns the new topic's id, or "" if it exists. The caller then compares the settings."""
+        with ignoring("ALREADY_EXISTS"):
             reply = await self._access.command(make, t.TopicCreated, deadline)
-        except RequestRefused as refused:
-            if refused.reason == "ALREADY_EXISTS":
-                return ""  # whether with equal settings is for the caller to look at
-            raise
-        return "" if reply.already_existed else reply.topic_id
+            return "" if reply.already_existed else reply.topic_id
+        return ""
 
     def create_command(self, name: str, config: pb.TopicConfig) -> t.CreateTopic:
         """Raises RequestRefused NOT_ENOUGH_NODES."""
@@ -112,7 +110,7 @@ class AdminTopics:
             assignment=assignment,
         )
 
-    def _would_be(self, command: t.CreateTopic) -> pb.TopicInfo:
+    def _preview(self, command: t.CreateTopic) -> pb.TopicInfo:
         """Raises RequestRefused QUOTA."""
         full = full_limit(self._access.catalog, command)
         if full is not None:
@@ -142,13 +140,11 @@ class AdminTopics:
             return config.replication_factor
         return max(1, min(REPLICATION_FACTOR, self._access.catalog.active_machine_count()))
 
-    async def _leaders(self, topic: Topic, deadline: Deadline) -> None:
-        """Returns when every partition has one, or at the deadline."""
-        for group_id in topic.group_ids:
-            try:
+    async def _await_leaders(self, topic: Topic, deadline: Deadline) -> None:
+        """Returns when every partition has a leader, or at the deadline."""
+        with suppress(RequestRefused):
+            for group_id in topic.group_ids:
                 await self._router.hold(group_id, deadline)
-            except RequestRefused:
-                return
 
     # --- alter -----------------------------------------------------------------------------------
 
@@ -176,8 +172,8 @@ class AdminTopics:
         )
 
     def _moving(self, topic: Topic) -> str | None:
-        """The operation that moves its replicas already. A first try may have begun it, whose
-        answer was lost."""
+        """Returns the running operation that changes the topic's replication, which an earlier
+        attempt may have started."""
         for row in self._access.catalog.running_operations():
             if row.kind == OperationKind.ALTER_REPLICATION and row.owner == topic.number:
                 return row.operation_id
@@ -237,7 +233,7 @@ class AdminTopics:
     async def delete_topic(
         self, request: pb.DeleteTopicRequest, call: Call
     ) -> pb.DeleteTopicResponse:
-        """With topic_id a repeat is OK: what it names is gone."""
+        """A repeat succeeds if it has a `topic_id`."""
         deadline = Deadline.of(call)
         name, topic_id = _managed_name(request.name), _topic_id(request)
         await self._access.current(deadline)
@@ -336,7 +332,7 @@ def _settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes
 
 
 def _altered(topic: Topic, command: t.AlterTopic, partitions: int) -> pb.TopicInfo:
-    """As it would be."""
+    """Describes the topic as it would be after the command."""
     if partitions > topic.partitions:
         growth = TopicGrowth(partitions=partitions, boundary_offsets=(), next_subscription=0)
         topic = grown(topic, growth)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from cluster import features
 from node.partition import commands as c
@@ -110,14 +111,10 @@ def drop_subscriptions(machine: Partition, subscription_ids: tuple[str, ...]) ->
 
 
 def commit_positions(machine: Partition, command: c.CommitPositions) -> c.PositionsCommitted:
-    return c.PositionsCommitted(
-        tuple(
-            machine.positions.commit(
-                commit,
-                next_offset=machine.next_offset,
-                log_time_ms=machine.log_time_ms,
-                count_max=machine.positions_max,
-            )
-            for commit in command.commits
-        )
+    commit = partial(
+        machine.positions.commit,
+        next_offset=machine.next_offset,
+        log_time_ms=machine.log_time_ms,
+        count_max=machine.positions_max,
     )
+    return c.PositionsCommitted(tuple(map(commit, command.commits)))

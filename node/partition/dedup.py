@@ -11,6 +11,7 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, pairwise
 
@@ -28,24 +29,17 @@ _COUNT = struct.Struct("<I")
 _DROPS_PER_COMMAND_MAX = 64
 
 
+@dataclass(slots=True, eq=False)
 class _Block:
     """Holds up to 1,024 ids as append-only columns, in the order of their numbers."""
 
-    __slots__ = ("append_times_ms", "ids", "log_times_ms", "offsets")
-
-    def __init__(self) -> None:
-        self.ids: list[bytes] = []
-        self.offsets = array("Q")
-        self.append_times_ms = array("Q")
-        self.log_times_ms = array("Q")
+    ids: list[bytes] = field(default_factory=list)
+    offsets: array[int] = field(default_factory=lambda: array("Q"))
+    append_times_ms: array[int] = field(default_factory=lambda: array("Q"))
+    log_times_ms: array[int] = field(default_factory=lambda: array("Q"))
 
     def copy(self) -> _Block:
-        copy = _Block()
-        copy.ids = self.ids.copy()
-        copy.offsets = self.offsets[:]
-        copy.append_times_ms = self.append_times_ms[:]
-        copy.log_times_ms = self.log_times_ms[:]
-        return copy
+        return _Block(self.ids[:], self.offsets[:], self.append_times_ms[:], self.log_times_ms[:])
 
 
 class DedupWindow:
@@ -214,12 +208,8 @@ class DedupWindow:
         self._dirty = {}
         return frozen
 
-    def restore_bounds(self, first: int, next_number: int) -> None:
-        """Loads the bounds from the core segment, which precedes all blocks."""
-        self.first, self.next = first, next_number
-
     def restore(self, name: bytes, data: bytes) -> None:
-        """Loads one block. Blocks arrive in ascending order."""
+        """Loads one block. Blocks arrive in ascending order, after `first` and `next` are set."""
         number = int(name.removeprefix(_PREFIX), 16)
         block = self._blocks[number] = _decode(name, data)
         for at, dedup_id in enumerate(block.ids, number * _BLOCK_IDS):

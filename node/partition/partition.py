@@ -216,7 +216,7 @@ class Partition:
             table.restore(name, data)
         if not machine.dedup.is_whole():
             raise UnknownFormat("a checkpoint that lacks dedup ids")
-        machine.redrives.restored(machine.first_offset)
+        machine.redrives.departed.raise_to(machine.first_offset)
         machine.letters_end = machine.next_offset
         machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
         return machine
@@ -256,8 +256,8 @@ class Partition:
             self.wall_time_ms,
             self.stored_bytes_ever,
             self.producers.highest_expired_id,
-            dedup_first,
-            dedup_next,
+            self.dedup.first,
+            self.dedup.next,
             version,
             count,
             overflow,
@@ -266,5 +266,4 @@ class Partition:
         ) = _CORE_LAYOUT.unpack(data)
         self.queues.context.machine_version = self.machine_version
         self.entries.is_active = self.machine_version >= features.REDIS_STREAMS
-        self.dedup.restore_bounds(dedup_first, dedup_next)
         self.settings = c.Settings(version, count, c.DedupOverflow(overflow), window_ms, expiry_ms)

@@ -157,7 +157,7 @@ class Positions(BucketTable[str, Position]):
         missing = sum(self.get(commit.subscription_id) is None for commit in commits)
         new = sum(transaction not in self._staged.of(one.subscription_id) for one in commits)
         if max(self.count + missing, self._staged.count + new) > POSITIONS_MAX:
-            return _full(POSITIONS_MAX)
+            return CommandRefused.partition_full("positions", POSITIONS_MAX)
         refusals = (self._staging_refusal(transaction, one, next_offset) for one in commits)
         return next(filter(None, refusals), None)
 
@@ -265,7 +265,7 @@ class Positions(BucketTable[str, Position]):
     ) -> CommandRefused | None:
         bucket = subscription_bucket(subscription_id)
         if subscription_id not in self._rows(bucket) and self.count >= count_max:
-            return _full(count_max)
+            return CommandRefused.partition_full("positions", count_max)
         self._change(bucket)[subscription_id] = position
         return None
 
@@ -323,14 +323,6 @@ class Positions(BucketTable[str, Position]):
 
 def _order(mark: GroupMark) -> tuple[int, int]:
     return mark.epoch, mark.sequence
-
-
-def _full(count_max: int) -> CommandRefused:
-    return CommandRefused(
-        Reason.QUOTA,
-        f"the partition has {count_max} positions, the maximum",
-        limit=("positions_per_partition", count_max),
-    )
 
 
 def _refusal_of_unmarked(

@@ -232,11 +232,7 @@ def _fenced(producer_id: int, epoch: int, newer: int) -> CommandRefused:
 
 
 def _quota_exceeded() -> CommandRefused:
-    return CommandRefused(
-        Reason.QUOTA,
-        f"the partition has {PRODUCERS_MAX} producers, the maximum",
-        limit=("producers_per_partition", PRODUCERS_MAX),
-    )
+    return CommandRefused.partition_full("producers", PRODUCERS_MAX)
 
 
 def _answer_repeat(

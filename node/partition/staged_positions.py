@@ -77,11 +77,8 @@ class StagedPositions:
 def _encode(rows: list[tuple[int, PositionCommit]]) -> bytes:
     parts = [VERSION_BYTE]
     for transaction, commit in rows:
-        name, metadata, mark = (
-            commit.subscription_id.encode(),
-            commit.metadata.encode(),
-            commit.mark,
-        )
+        name, metadata = commit.subscription_id.encode(), commit.metadata.encode()
+        mark = commit.mark
         generation = -1 if commit.generation is None or mark else commit.generation
         sizes = len(name), len(metadata)
         parts.append(_HEAD.pack(transaction, *sizes, commit.position, generation, bool(mark)))

@@ -6,23 +6,17 @@ the queues and the positions, and is checkpointed with them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from node.partition.commands import CommandRefused, PositionCommit, Reason
+from node.partition.commands import CommandRefused, Reason, StageInputs
 from node.partition.partition import Partition
 from node.partition.queues import prepared_acks
-from node.partition.queues.turn import QueueAcks
 from node.partition.redis_groups import staged
 
 
 def check_inputs(
-    machine: Partition,
-    transaction: int,
-    acks: Sequence[QueueAcks],
-    positions: Sequence[PositionCommit],
+    machine: Partition, transaction: int, inputs: StageInputs
 ) -> CommandRefused | None:
     """Returns why the inputs cannot be prepared, and changes nothing. A repeat is accepted."""
-    for one in acks:
+    for one in inputs.acks:
         if (queue := machine.queues.get(one.subscription_id)) is None:
             return CommandRefused(Reason.LEASE_LOST, "the subscription was deleted")
         lost = prepared_acks.first_lost(queue, transaction, one)
@@ -30,24 +24,21 @@ def check_inputs(
             first, last = lost
             which = f"offset {first}" if first == last else f"offsets {first} to {last}"
             return CommandRefused(Reason.LEASE_LOST, f"the lease of {which} has ended")
-    if not positions:
+    if not inputs.positions:
         return None
-    return machine.positions.check_staging(transaction, positions, next_offset=machine.next_offset)
+    return machine.positions.check_staging(
+        transaction, inputs.positions, next_offset=machine.next_offset
+    )
 
 
-def prepare_inputs(
-    machine: Partition,
-    transaction: int,
-    acks: Sequence[QueueAcks],
-    positions: Sequence[PositionCommit],
-) -> None:
+def prepare_inputs(machine: Partition, transaction: int, inputs: StageInputs) -> None:
     """Prepares inputs that `check_inputs` has just accepted."""
-    for one in acks:
+    for one in inputs.acks:
         queue = machine.queues.get(one.subscription_id)
         assert queue is not None, f"{one.subscription_id} was not checked"
         prepared_acks.prepare(queue, transaction, one)
         staged.prepare(queue, transaction, one)
-    for commit in positions:
+    for commit in inputs.positions:
         machine.positions.stage(
             transaction, commit, first_offset=machine.first_offset, log_time_ms=machine.log_time_ms
         )

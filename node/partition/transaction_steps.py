@@ -17,9 +17,9 @@ def stage_inputs(
         return c.Noted() if command.commits and transactions.outcome(ref) else refused
     known = transactions.get(ref)
     opened_at = index if known is None else known.index
-    if (refused := check_inputs(machine, opened_at, command.acks, command.positions)) is not None:
+    if (refused := check_inputs(machine, opened_at, command)) is not None:
         return refused
-    prepare_inputs(machine, join(machine, ref, index).index, command.acks, command.positions)
+    prepare_inputs(machine, join(machine, ref, index).index, command)
     if command.commits:
         end_transaction(machine, ref, True)
     return c.Noted()

@@ -127,11 +127,7 @@ class Transactions:
             text = "the transaction is older than those that the partition remembers"
             return CommandRefused(Reason.TRANSACTION_NOT_OPEN, text)
         if len(self.open) >= OPEN_TRANSACTIONS_MAX:
-            return CommandRefused(
-                Reason.QUOTA,
-                f"the partition has {OPEN_TRANSACTIONS_MAX} open transactions, the maximum",
-                limit=("open_transactions_per_partition", OPEN_TRANSACTIONS_MAX),
-            )
+            return CommandRefused.partition_full("open transactions", OPEN_TRANSACTIONS_MAX)
         return None
 
     def check_room(self) -> CommandRefused | None:

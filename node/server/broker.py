@@ -14,13 +14,12 @@ from cluster.interfaces import LogStore, SnapshotStore, StorageError
 from cluster.tasks import TaskGroup
 from node.base.config import default_of
 from node.base.counters import NodeCounters
+from node.log.compactor import KeyCompactor
+from node.log.maintenance import LeaderMaintenance
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.topics.topic_settings import settings_of_number
-from node.store.replica.compactor import KeyCompactor
 from node.store.replica.local import LocalReplica, LocalReplicas
-from node.store.replica.maintenance import LeaderMaintenance
 from node.store.replica.store import PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
 from node.store.replica.time_corrector import TimeCorrector
@@ -83,17 +82,7 @@ class Broker:
         self._corrector = TimeCorrector(self.replicas, interval_ms=options.retention_interval_ms)
         self.router = PartitionRouter(cluster, catalog, self.replicas)
         self.maintenance = LeaderMaintenance(
-            self.replicas,
-            settings_of=lambda topic: settings_of_number(catalog, topic),
-            subscriptions_of=lambda topic: [
-                row.subscription_id for row in catalog.subscriptions_of(topic)
-            ],
-            is_deleted=catalog.is_deleted,
-            deletions=lambda: catalog.deleted_subscription_count,
-            is_nameless=lambda producer_id: catalog.producer_by_id(producer_id) is None,
-            machine_version=lambda: catalog.counters.machine_version,
-            damaged=self._repair,
-            interval_ms=options.retention_interval_ms,
+            self.replicas, catalog, damaged=self._repair, interval_ms=options.retention_interval_ms
         )
 
     async def start(self) -> None:
@@ -111,11 +100,7 @@ class Broker:
     def _start_compaction(self) -> None:
         catalog, interval_ms = self.catalog, self._options.retention_interval_ms
         compactor = KeyCompactor(
-            self.replicas,
-            settings_of=lambda topic: settings_of_number(catalog, topic),
-            queues_of=lambda topic: [row.subscription_id for row in catalog.queues_of(topic)],
-            damaged=self._repair,
-            interval_ms=interval_ms,
+            self.replicas, catalog, damaged=self._repair, interval_ms=interval_ms
         )
         sweeper = CompactionSweeper(
             self.replicas, self.engine, self.counters, damaged=self._repair, interval_ms=interval_ms

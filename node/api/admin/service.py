@@ -69,7 +69,7 @@ class AdminService:
         replication = PendingReplication(cluster, access, tasks)
         self.topics = AdminTopics(cluster, router, access, growth)
         self.metadata = MetadataService(cluster, router, access)
-        self.topology = Topology(cluster, access)
+        self.topology = Topology(cluster, router, access)
         self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
         moves = MoveChecks(router, access, subscription_views)
         self.operations = AdminOperations(

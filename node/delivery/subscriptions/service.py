@@ -198,7 +198,7 @@ class AdminSubscriptions:
     ) -> pb.DeleteSubscriptionResponse:
         """A partition that does not answer keeps the position for now: nobody can read it any more,
         for identities are never given again, and its leader drops it
-        (node/store/replica/maintenance.py)."""
+        (node/log/maintenance.py)."""
         deadline = Deadline.of(call)
         topic, row = await self._named(request, deadline)
         command = t.DeleteSubscription(subscription_id=row.subscription_id)

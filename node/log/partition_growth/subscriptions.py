@@ -9,7 +9,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.rpc.fan_out import ask_all
+from node.base.rpc.fan_out import ask_each
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.replica.local import LocalReplica
@@ -105,7 +105,5 @@ class AddedSubscriptions:
             )
             return await self._router.ask(local.group_id, self._begin, request, Deadline(HOLD_S))
 
-        for answer in await ask_all(missing, begin):
-            if isinstance(answer, RequestRefused):
-                raise answer
+        await ask_each(missing, begin)
         return own.OpenAddedResponse()

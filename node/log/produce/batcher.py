@@ -376,8 +376,7 @@ class PartitionBatcher:
             await self._isolate(records, refused_of(refused), settings_of(topic).limits)
             return
         self._records_max = len(records)
-        for record in reversed(records):
-            self._put_back(record)
+        self._put_back(*records)
 
     async def _isolate(
         self, records: list[PendingRecord], refused: RequestRefused, limits: BatchLimits
@@ -404,8 +403,7 @@ class PartitionBatcher:
         """Fails only the records that a full queue has refused, and sends the others again."""
         self._fail(records[: overflow.refused], RequestRefused.from_error(why.error))
         self._records_max = overflow.fitting or RECORDS_MAX
-        for record in reversed(records[overflow.refused :]):
-            self._put_back(record)
+        self._put_back(*records[overflow.refused :])
 
     def _keep_for_disk(self, records: list[PendingRecord], why: RequestRefused) -> None:
         """Fails the records that cannot wait, and sends the others again after a pause."""
@@ -419,10 +417,11 @@ class PartitionBatcher:
                 self._finish(record, refused)
         self._set_waiting_for_disk(len(self._waiting) > waiting)
 
-    def _put_back(self, record: PendingRecord) -> None:
-        """Returns a record that was not stored to the front of the batcher."""
-        record.publication.in_flight.discard(record.place)
-        self._waiting.appendleft(record)
+    def _put_back(self, *records: PendingRecord) -> None:
+        """Returns records that were not stored to the front of the batcher, in this order."""
+        for record in reversed(records):
+            record.publication.in_flight.discard(record.place)
+            self._waiting.appendleft(record)
 
     def _fail(self, records: Sequence[PendingRecord], why: RequestRefused) -> None:
         for record in records:

@@ -14,23 +14,6 @@ _RESULTS_TAG, _OFFSET_TAG = 7 << 3 | 2, 2 << 3
 _BYTES = [bytes((number,)) for number in range(256)]
 
 
-def results_of(response: wire.ProduceResponse, count: int) -> list[wire.ProduceResult]:
-    """Returns one result for each of the `count` records that the response covers."""
-    if response.results:
-        return list(response.results)
-    if response.HasField("error"):
-        return [wire.ProduceResult(partition=response.partition, error=response.error)] * count
-    return [
-        wire.ProduceResult(
-            partition=response.partition,
-            offset=response.base_offset + place,
-            append_time_ms=response.append_time_ms,
-            duplicate=response.duplicate,
-        )
-        for place in range(count)
-    ]
-
-
 class SplitAnswer:
     """Combines the responses to the batches of one request.
 
@@ -116,14 +99,15 @@ def _are_consecutive(shares: Sequence[Sequence[int]]) -> bool:
 
 
 def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:
-    """Returns `results_of` as encoded fields of a ProduceResponse.
+    """Returns the result of each record as an encoded field of a ProduceResponse.
 
     Building messages for 100,000 results would block the event loop for 0.4 s, ten times as long.
     """
     if response.results:
         return [_encoded(result) for result in response.results]
     if response.HasField("error"):
-        return [_encoded(results_of(response, 1)[0])] * count
+        failed = wire.ProduceResult(partition=response.partition, error=response.error)
+        return [_encoded(failed)] * count
     rest = wire.ProduceResult(
         partition=response.partition,
         append_time_ms=response.append_time_ms,

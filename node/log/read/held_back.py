@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 
 from cluster.api import NotLeader
+from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.partition.machine import PartitionMachine
@@ -60,9 +60,7 @@ async def next_change(store: PartitionStore, deadline: Deadline) -> bool:
     term, changed = store.leader_term, asyncio.Event()
     store.listeners.append(changed.set)
     try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline.at):
-                await changed.wait()
+        await wait_at_most(deadline.left_s(), changed.wait())
     finally:
         store.listeners.remove(changed.set)
     if not term or store.leader_term != term:

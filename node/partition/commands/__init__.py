@@ -16,25 +16,5 @@ from node.partition.commands.queues import *
 from node.partition.commands.redis import *
 from node.partition.commands.transactions import *
 
-Command = (
-    ProducingCommand
-    | PositionCommand
-    | QueueCommand
-    | CleanupCommand
-    | TransactionCommand
-    | RedisCommand
-    | AdminCommand
-)
-Reply = (
-    CommandRefused
-    | Noted
-    | ProducingReply
-    | PositionReply
-    | QueueReply
-    | CleanupReply
-    | TransactionReply
-    | RedisReply
-    | AdminReply
-)
 Effect = RecordsAppended | Trimmed | RecordsCompacted | EntriesDeleted
 Outcome = tuple[Reply, tuple[Effect, ...]]

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from cluster import features
-from node.partition.commands.base import DAY_MS, Stamp
+from node.partition.commands.base import DAY_MS, Command, Reply
 
 
 class DedupOverflow(IntEnum):
@@ -27,15 +27,14 @@ class Settings:
 
 
 @dataclass(slots=True)
-class Configure:
+class Configure(Command):
     """Replaces the settings if their version is higher, so a late repeat undoes nothing."""
 
-    stamp: Stamp
     settings: Settings
 
 
 @dataclass(slots=True)
-class Configured:
+class Configured(Reply):
     """Reports the current settings."""
 
     settings: Settings
@@ -56,57 +55,47 @@ def check_machine_version(version: int) -> None:
 
 
 @dataclass(slots=True)
-class SetMachineVersion:
+class SetMachineVersion(Command):
     """Raises the machine version under which later commands are applied. It never decreases."""
 
-    stamp: Stamp
     machine_version: int
 
 
 @dataclass(slots=True)
-class MachineVersionSet:
+class MachineVersionSet(Reply):
     machine_version: int
 
 
 @dataclass(slots=True)
-class CorrectTime:
+class CorrectTime(Command):
     """Sets wall time back to that of the stamp. If that is not earlier, it revokes the corrections
     that the stamp refutes; see time_corrections.py."""
 
-    stamp: Stamp
-
 
 @dataclass(slots=True)
-class SkipOffsets:
+class SkipOffsets(Command):
     """Leaves out offsets that have no records in the backup that is being restored. It is void
     unless the partition ends at `first_offset`."""
 
-    stamp: Stamp
     first_offset: int
     next_offset: int
 
 
 @dataclass(slots=True)
-class StageState:
+class StageState(Command):
     """Carries a part of the state that is being restored. Parts are numbered from 0."""
 
-    stamp: Stamp
     number: int
     data: bytes
 
 
 @dataclass(slots=True)
-class FinishImport:
+class FinishImport(Command):
     """Replaces the partition's state with the staged one, which must have this digest."""
 
-    stamp: Stamp
     sha256: str
 
 
 @dataclass(slots=True)
-class Imported:
+class Imported(Reply):
     """Confirms a step of a restore."""
-
-
-AdminCommand = Configure | SetMachineVersion | CorrectTime | SkipOffsets | StageState | FinishImport
-AdminReply = Configured | MachineVersionSet | Imported

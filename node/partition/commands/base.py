@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Self
 
 # These bound one partition's state. The code that checks a limit describes its effect.
 PRODUCER_WINDOW_BATCHES = 64
@@ -69,7 +70,20 @@ UNSTAMPED = Stamp(0, 0)  # for a command that has not been proposed yet
 
 
 @dataclass(slots=True)
-class CommandRefused:
+class Command:
+    """Is the base of all commands of a partition."""
+
+    stamp: Stamp
+
+
+class Reply:
+    """Is the base of all replies."""
+
+    __slots__ = ()
+
+
+@dataclass(slots=True)
+class CommandRefused(Reply):
     """Reports that the command had no effect and never will. The fields are those of
     quorumq.v1.Error; `limit` is a name and a value."""
 
@@ -82,7 +96,13 @@ class CommandRefused:
     limit: tuple[str, int] | None = None
     feature: str = ""
 
+    @classmethod
+    def partition_full(cls, what: str, count_max: int) -> Self:
+        """Reports the limit `<what>_per_partition`."""
+        limit = f"{what.replace(' ', '_')}_per_partition", count_max
+        return cls(Reason.QUOTA, f"the partition has {count_max} {what}, the maximum", limit=limit)
+
 
 @dataclass(slots=True)
-class Noted:
+class Noted(Reply):
     """Confirms a command that has no result."""

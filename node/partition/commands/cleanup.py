@@ -3,11 +3,11 @@
 from dataclasses import dataclass
 
 from node.partition.cleanup.holes import Hole
-from node.partition.commands.base import Stamp
+from node.partition.commands.base import Command, Reply
 
 
 @dataclass(slots=True)
-class Trim:
+class Trim(Command):
     """Removes the records below `first_offset`, and those in `holes`.
 
     The first offset never decreases or passes the next offset. A hole is ignored if it is partly
@@ -15,14 +15,13 @@ class Trim:
     queues do not count as dropped records.
     """
 
-    stamp: Stamp
     first_offset: int
     holes: tuple[Hole, ...] = ()
     is_purge: bool = False
 
 
 @dataclass(slots=True)
-class Trimmed:
+class Trimmed(Reply):
     """Is both reply and effect: no record is left below `first_offset` or in `holes`."""
 
     first_offset: int
@@ -31,18 +30,17 @@ class Trimmed:
 
 
 @dataclass(slots=True)
-class Compact:
+class Compact(Command):
     """Removes the records in `bits` from the chunk that begins at `base_offset`, except those that
     are not `PartitionMachine.removable`. `stored_bytes` is their share of their batches."""
 
-    stamp: Stamp
     base_offset: int
     bits: int
     stored_bytes: int
 
 
 @dataclass(slots=True)
-class EndCompaction:
+class EndCompaction(Command):
     """Records the outcome of a round that examined the keys below `scanned_offset`.
 
     No record below `clean_offset` has an older one of its key any more. The round removed the
@@ -50,7 +48,6 @@ class EndCompaction:
     ones. It `has_held_records` if it had to keep some for a queue.
     """
 
-    stamp: Stamp
     scanned_offset: int
     clean_offset: int
     expired_until_ms: int = 0
@@ -59,13 +56,9 @@ class EndCompaction:
 
 
 @dataclass(slots=True)
-class RecordsCompacted:
+class RecordsCompacted(Reply):
     """Is both the reply to a step of compaction and its effect. `held_records` had to stay."""
 
     records: int = 0
     stored_bytes: int = 0
     held_records: int = 0
-
-
-CleanupCommand = Trim | Compact | EndCompaction
-CleanupReply = Trimmed | RecordsCompacted

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from node.partition.commands.base import CommandRefused, Stamp
+from node.partition.commands.base import Command, CommandRefused, Reply
 
 
 @dataclass(slots=True)
@@ -29,10 +29,9 @@ class PositionCommit:
 
 
 @dataclass(slots=True)
-class CommitPositions:
+class CommitPositions(Command):
     """Applies each commit independently, so a refusal does not affect the others."""
 
-    stamp: Stamp
     commits: tuple[PositionCommit, ...]
 
 
@@ -44,21 +43,20 @@ class PositionCommitted:
 
 
 @dataclass(slots=True)
-class PositionsCommitted:
+class PositionsCommitted(Reply):
     """Lists one result for each commit, in order."""
 
     results: tuple[PositionCommitted | CommandRefused, ...]
 
 
 @dataclass(slots=True)
-class AssignPartition:
+class AssignPartition(Command):
     """Assigns the partition to a session of a stream subscription, or to none if the id is empty.
 
     The command is refused unless `generation` and `stream` are current, so a late or repeated one
     changes nothing. A session that is silent for longer than `timeout_ms` loses the partition.
     """
 
-    stamp: Stamp
     subscription_id: str
     generation: int
     stream: int
@@ -67,7 +65,7 @@ class AssignPartition:
 
 
 @dataclass(slots=True)
-class PartitionAssigned:
+class PartitionAssigned(Reply):
     """Reports the current assignment and the next offset to read. `generation` increases whenever
     the partition gains or loses an owner. `stream` counts the streams on which the owner's session
     has claimed it, and is 0 without an owner."""
@@ -78,17 +76,12 @@ class PartitionAssigned:
 
 
 @dataclass(slots=True)
-class DropPositions:
+class DropPositions(Command):
     """Removes the state of deleted subscriptions of either kind. Unknown ids are ignored."""
 
-    stamp: Stamp
     subscription_ids: tuple[str, ...]
 
 
 @dataclass(slots=True)
-class PositionsDropped:
+class PositionsDropped(Reply):
     count: int
-
-
-PositionCommand = CommitPositions | AssignPartition | DropPositions
-PositionReply = PositionsCommitted | PartitionAssigned | PositionsDropped

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import IntEnum
 
-from node.partition.commands.base import CommandRefused, Stamp
+from node.partition.commands.base import Command, CommandRefused, Reply
 from node.partition.commands.transactions import TransactionRef
 
 
@@ -48,7 +48,7 @@ class DeadLetterOrigin:
 
 
 @dataclass(slots=True)
-class Append:
+class Append(Command):
     """Stores all records of a batch, or none. The machine does not parse `batch` or `columns`.
 
     - `producer_state` (at most 256 bytes) requires `producer`. If it is empty, the former stays.
@@ -65,7 +65,6 @@ class Append:
     records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`.
     """
 
-    stamp: Stamp
     batch: bytes | memoryview
     record_count: int
     producer: ProducerSequence | None = None
@@ -87,7 +86,7 @@ class Append:
 
 
 @dataclass(slots=True)
-class Appended:
+class Appended(Reply):
     """Reports that the records have consecutive offsets from `base_offset` on. If `duplicate` is
     set, they were stored earlier, and this is the original reply."""
 
@@ -98,7 +97,7 @@ class Appended:
 
 
 @dataclass(slots=True)
-class AppendedInPart:
+class AppendedInPart(Reply):
     """Answers an Append with `dedup_ids` of which some records were not stored. `runs` has the
     length and the answer of each run of records, in the order of the batch."""
 
@@ -125,17 +124,16 @@ class RecordsAppended:
 
 
 @dataclass(slots=True)
-class OpenProducer:
+class OpenProducer(Command):
     """Activates a producer's epoch. An append of an older epoch either precedes this entry and is
     counted, or follows it and is refused. A repeat changes nothing."""
 
-    stamp: Stamp
     producer_id: int
     epoch: int
 
 
 @dataclass(slots=True)
-class ProducerOpened:
+class ProducerOpened(Reply):
     """Reports a producer's state. Its next base sequence is `last_sequence` + 1. That field and
     `last_offset` are None if it has stored nothing here."""
 
@@ -146,35 +144,29 @@ class ProducerOpened:
 
 
 @dataclass(slots=True)
-class ExpireProducers:
+class ExpireProducers(Command):
     """Removes those of at most 1,000 producers that have been idle for `idle_ms` of log time, and
     for at least PRODUCER_IDLE_MS_MIN. Idleness is checked again, as the leader may be early."""
 
-    stamp: Stamp
     producer_ids: tuple[int, ...]
     idle_ms: int
 
 
 @dataclass(slots=True)
-class ProducersExpired:
+class ProducersExpired(Reply):
     count: int
 
 
 @dataclass(slots=True)
-class FenceSlotMap:
+class FenceSlotMap(Command):
     """Refuses later appends that were routed by a slot map with a lower epoch."""
 
-    stamp: Stamp
     partition_epoch: int
 
 
 @dataclass(slots=True)
-class SlotMapFenced:
+class SlotMapFenced(Reply):
     """All records that a slot map below `partition_epoch` routed are below `boundary_offset`."""
 
     partition_epoch: int
     boundary_offset: int
-
-
-ProducingCommand = Append | OpenProducer | ExpireProducers | FenceSlotMap
-ProducingReply = Appended | AppendedInPart | ProducerOpened | ProducersExpired | SlotMapFenced

@@ -3,19 +3,18 @@
 from dataclasses import dataclass
 
 from cluster import features
-from node.partition.commands.base import Stamp
+from node.partition.commands.base import Command, Reply
 from node.partition.queues.turn import QueueTurn, SessionOpening
 
 
 @dataclass(slots=True)
-class OpenQueue:
+class OpenQueue(Command):
     """Starts a queue subscription at `position`, unless it exists.
 
     From features.INHERITED_USE on, the other fields describe a session that has exclusive use of
     the queue in the topic's older partitions, and so begins with it here.
     """
 
-    stamp: Stamp
     subscription_id: str
     position: int
     exclusive_session_id: str = ""
@@ -31,7 +30,7 @@ class OpenQueue:
 
 
 @dataclass(slots=True)
-class QueueOpened:
+class QueueOpened(Reply):
     """Reports the number by which commands name the queue, and its first unsettled offset."""
 
     queue: int
@@ -39,15 +38,14 @@ class QueueOpened:
 
 
 @dataclass(slots=True)
-class Deliver:
+class Deliver(Command):
     """Carries the settlements and new leases of one turn of the partition's leader."""
 
-    stamp: Stamp
     turns: tuple[QueueTurn, ...]
 
 
 @dataclass(slots=True)
-class Delivered:
+class Delivered(Reply):
     """Has, for each turn, a SettlementOutcome byte for each entry of `settled`, `returned`,
     `given_up` and `extended`, in that order. New leases are found in the queue by their ids."""
 
@@ -55,31 +53,29 @@ class Delivered:
 
 
 @dataclass(slots=True)
-class SeekQueue:
+class SeekQueue(Command):
     """Moves a queue back or ahead to `position`, within the stored records. All sessions, leases
     and retries are discarded. Records given up below `position` still become dead letters."""
 
-    stamp: Stamp
     subscription_id: str
     position: int
 
 
 @dataclass(slots=True)
-class PurgeQueue:
+class PurgeQueue(Command):
     """Settles all records below `position`, even if they are leased. Sessions stay open, and
     records that were given up still become dead letters.
 
     From machine version 9 on, `spares_leases` leaves the leased records unsettled.
     """
 
-    stamp: Stamp
     subscription_id: str
     position: int
     spares_leases: bool = False
 
 
 @dataclass(slots=True)
-class QueueSought:
+class QueueSought(Reply):
     """Reports the queue's new position, and how many unsettled records it has skipped."""
 
     position: int
@@ -87,28 +83,26 @@ class QueueSought:
 
 
 @dataclass(slots=True)
-class CancelRecords:
+class CancelRecords(Command):
     """Settles records of a queue, even leased ones. It has at most CANCELLED_MAX sorted offsets."""
 
-    stamp: Stamp
     subscription_id: str
     offsets: tuple[int, ...]
 
 
 @dataclass(slots=True)
-class RecordsCancelled:
+class RecordsCancelled(Reply):
     """Has a SettlementOutcome byte for each offset. A pending dead letter is NOT_FOUND."""
 
     outcomes: bytes
 
 
 @dataclass(slots=True)
-class Redrive:
+class Redrive(Command):
     """Sends dead letters, one for each bit from `base_offset` on, back to the subscription that
     gave them up, or deletes them if none is named. A higher `operation` number than the last starts
     a new operation, which covers the records stored at that moment."""
 
-    stamp: Stamp
     operation: int
     base_offset: int = 0
     bits: int = 0
@@ -118,17 +112,16 @@ class Redrive:
 
 
 @dataclass(slots=True)
-class EndRedrive:
+class EndRedrive(Command):
     """Ends the transfer whose first letter has this number. The letters either have arrived, or
     stay here because their subscription was deleted."""
 
-    stamp: Stamp
     number: int
     have_arrived: bool
 
 
 @dataclass(slots=True)
-class Redriven:
+class Redriven(Reply):
     """Reports the progress of the latest operation. It covers the records below `end_offset`, and
     has moved `count` of them, including those in transit."""
 
@@ -137,17 +130,10 @@ class Redriven:
 
 
 @dataclass(slots=True)
-class MarkIdle:
+class MarkIdle(Command):
     """Records that the queue with this number has been unused for `idle_ms` of log time. Without
     `is_idle`, it removes that mark."""
 
-    stamp: Stamp
     queue: int
     is_idle: bool
     idle_ms: int
-
-
-QueueCommand = (
-    OpenQueue | Deliver | SeekQueue | PurgeQueue | CancelRecords | Redrive | EndRedrive | MarkIdle
-)
-QueueReply = QueueOpened | Delivered | QueueSought | RecordsCancelled | Redriven

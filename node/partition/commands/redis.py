@@ -2,19 +2,18 @@
 
 from dataclasses import dataclass
 
-from node.partition.commands.base import Stamp
+from node.partition.commands.base import Command, Reply
 
 
 @dataclass(slots=True)
-class ChangeEntries:
+class ChangeEntries(Command):
     """Carries any change of a Redis stream's entries other than an addition."""
 
-    stamp: Stamp
     data: bytes
 
 
 @dataclass(slots=True)
-class EntriesChanged:
+class EntriesChanged(Reply):
     """Carries a serialized EntryResult. It `is_repeat` if an earlier command has had the effect."""
 
     result: bytes
@@ -27,19 +26,14 @@ class EntriesDeleted:
 
 
 @dataclass(slots=True)
-class ChangeGroup:
+class ChangeGroup(Command):
     """Carries commands of Redis clients for one queue (node/partition/redis_groups)."""
 
-    stamp: Stamp
     data: bytes
 
 
 @dataclass(slots=True)
-class GroupChanged:
+class GroupChanged(Reply):
     """Has a node.v1.StepResult for each step of a ChangeGroup."""
 
     results: tuple[object, ...]
-
-
-RedisCommand = ChangeEntries | ChangeGroup
-RedisReply = EntriesChanged | GroupChanged

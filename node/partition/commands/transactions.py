@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from node.partition.commands.base import Stamp
+from node.partition.commands.base import Command, Reply
 from node.partition.commands.positions import PositionCommit
 from node.partition.queues.turn import QueueAcks
 
@@ -19,11 +19,10 @@ class TransactionRef:
 
 
 @dataclass(slots=True)
-class StageInputs:
+class StageInputs(Command):
     """Adds acknowledgements and stream positions to a transaction, all or none. They take effect
     when it commits. With `commits`, staging them also commits it. A repeat changes nothing."""
 
-    stamp: Stamp
     transaction: TransactionRef
     acks: tuple[QueueAcks, ...] = ()
     positions: tuple[PositionCommit, ...] = ()
@@ -31,17 +30,16 @@ class StageInputs:
 
 
 @dataclass(slots=True)
-class EndTransaction:
+class EndTransaction(Command):
     """Commits or aborts a transaction, and refuses its later commands even if it was never open
     here. It takes no offset and is never refused. A repeat changes nothing."""
 
-    stamp: Stamp
     transaction: TransactionRef
     commit: bool
 
 
 @dataclass(slots=True)
-class TransactionEnded:
+class TransactionEnded(Reply):
     """Reports whether the transaction was committed here, by this command or an earlier one. That
     is None if it was not open, and a later transaction of the producer has ended."""
 
@@ -49,19 +47,14 @@ class TransactionEnded:
 
 
 @dataclass(slots=True)
-class Coordinate:
+class Coordinate(Command):
     """Carries a command for the table of a transaction coordinator (node/partition/coordinator)."""
 
-    stamp: Stamp
     data: bytes
 
 
 @dataclass(slots=True)
-class Coordinated:
+class Coordinated(Reply):
     """Carries the answer of the coordinator's table."""
 
     result: object
-
-
-TransactionCommand = StageInputs | EndTransaction | Coordinate
-TransactionReply = TransactionEnded | Coordinated

@@ -87,7 +87,7 @@ def end(queue: Queue, transaction: int, *, is_committed: bool, wall_time_ms: int
 def _runs(acks: QueueAcks) -> Iterator[tuple[int, int, int, _Letter]]:
     numbers = iter(acks.acknowledged)
     for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
-        if lease_id != PENDING_LEASE_ID:  # pending/staged.py handles those.
+        if lease_id != PENDING_LEASE_ID:  # redis_groups/staged.py handles those.
             yield lease_id, first, count, None
     for one in acks.given_up:
         yield one.lease_id, one.first, one.count, (one.reason, one.headers)

@@ -8,7 +8,7 @@
 
 A transaction moves records from a Lease to a Prepared row (prepared_acks.py). They count as leased
 until it ends, and are then settled or fail. The leases of named consumers, which Redis clients use,
-are in the queue's `group` (pending/).
+are in the queue's `group` (redis_groups/).
 
 The leader decides which consumer gets which record. The machine only validates and records those
 decisions (turn_applier.py), so scheduling can change without a new machine version.

@@ -167,10 +167,6 @@ class Redrives:
         else:
             self.departed.restore(name, int(name.removeprefix(_DEPARTED), 16), data)
 
-    def restored(self, first_offset: int) -> None:
-        """Completes a restore after all segments are loaded."""
-        self.departed.raise_to(first_offset)
-
     def _encode(self) -> bytes:
         head = VERSION_BYTE + _HEAD.pack(
             self._operation,

@@ -123,7 +123,16 @@ class History:
 
 
 @dataclass(slots=True)
-class Lease:
+class _Records:
+    """Begins every row. Bit i of `bits` stands for the record at `base_offset` + i."""
+
+    base_offset: int
+    bits: int
+    history: History
+
+
+@dataclass(slots=True)
+class Lease(_Records):
     """Holds records for a session until log time `expires_at_ms`, or until the session ends if that
     is 0. The history's delivery count includes this lease.
 
@@ -131,9 +140,6 @@ class Lease:
     `expires_at_ms` is the earliest. `expired` has the bits of those that have already expired.
     """
 
-    base_offset: int
-    bits: int
-    history: History
     session: int
     expires_at_ms: int
     expired: int = 0
@@ -141,23 +147,17 @@ class Lease:
 
 
 @dataclass(slots=True)
-class Waiting:
+class Waiting(_Records):
     """Holds records that may be leased from wall time `due_at_ms` on, or at once if it is 0."""
 
-    base_offset: int
-    bits: int
-    history: History
     due_at_ms: int
 
 
 @dataclass(slots=True)
-class DeadLetters:
+class DeadLetters(_Records):
     """Holds records that are in transit to the dead-letter topic, which detects repeats by number.
     The lowest record has `first_number`, and the others follow consecutively."""
 
-    base_offset: int
-    bits: int
-    history: History
     first_number: int
     given_up_at_ms: int
     reason: str
@@ -165,16 +165,13 @@ class DeadLetters:
 
 
 @dataclass(slots=True)
-class Prepared:
+class Prepared(_Records):
     """Holds records that a transaction has taken from the lease `lease_id`, until it ends.
 
     A commit settles them. If there is a `letter`, it gives them up with that reason and those
     headers instead. An abort is a failed attempt.
     """
 
-    base_offset: int
-    bits: int
-    history: History
     transaction: int
     lease_id: int
     failed_attempts_max: int

@@ -29,7 +29,7 @@ class SettlementOutcome(IntEnum):
 
 @dataclass(slots=True)
 class SessionOpening:
-    """Opens a session or updates its settings. queue_rows.Session explains the fields."""
+    """Opens a session or updates its settings. rows.Session explains the fields."""
 
     session_id: str
     timeout_ms: int

@@ -11,6 +11,7 @@ from node.partition.commands import (
     CommandRefused,
     Effect,
     EntriesChanged,
+    Outcome,
     Reason,
     RecordsAppended,
     Reply,
@@ -43,8 +44,6 @@ from node.partition.redis_streams.table import LatestChange
 from node.partition.redis_streams.trims import Trimmer
 from node.partition.transactions import Key
 from node.v1 import entries_pb2 as pb
-
-Outcome = tuple[Reply, tuple[Effect, ...]]
 
 UNDECIDED = CommandRefused(
     Reason.OPERATION_CONFLICT, "an open transaction has added an entry with this or a higher id"

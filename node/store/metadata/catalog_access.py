@@ -249,10 +249,7 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
             ]
         case c.StartOperation():
             limits = _operation_limits(catalog)
-    for name, value, wanted in limits:
-        if wanted > value:
-            return name, value
-    return None
+    return next(((name, value) for name, value, wanted in limits if wanted > value), None)
 
 
 def _partition_limits(

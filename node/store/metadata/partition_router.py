@@ -382,6 +382,7 @@ class PartitionRouter:
         return leadership is not None and self.reaches(leadership[0])
 
     def reaches(self, node_id: int) -> bool:
+        """Also checks the connection, which reveals a killed node sooner than heartbeats do."""
         if node_id == self.node_id:
             return True
         return self._cluster.is_alive(node_id) and self._cluster.trouble(node_id) is None
@@ -479,10 +480,8 @@ class PartitionRouter:
         if local.store.machine.machine_version >= version:
             return
         await self.ensure_cluster_version(version)
-        if local.store.leader_term:
-            command = local.store.due_machine_version(version)
-            if command is not None:
-                await propose(local, command)
+        if local.store.leader_term and (command := local.store.due_machine_version(version)):
+            await propose(local, command)
         if not local.store.leader_term:
             raise NotLeader("leadership was lost meanwhile")
 

@@ -1,4 +1,4 @@
-"""Rows of the catalog as messages of the public contract."""
+"""Converts catalog rows into messages of the public API."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _NO_LIMIT = ("retention_bytes", "retention_ms", "dedup_window_ms")
 
 
 def topic_config(topic: Topic) -> pb.TopicConfig:
-    """The settings that hold, all of them."""
+    """Returns the effective settings, including the defaults."""
     config = with_defaults(pb.TopicConfig.FromString(topic.settings))
     config.partitions = topic.partitions
     config.replication_factor = topic.replication_factor
@@ -62,24 +62,21 @@ def operation_message(row: Operation) -> pb.Operation:
         started_at_ms=row.started_at_ms,
         node_id=row.node_id,
         topic=row.owner_name,
+        ended_at_ms=row.ended_at_ms or None,
+        partition=row.partition if row.kind == OperationKind.MOVE_REPLICA else None,
+        error=_error(row) if row.reason else None,
     )
-    if row.ended_at_ms:
-        operation.ended_at_ms = row.ended_at_ms
-    if row.kind == OperationKind.MOVE_REPLICA:
-        operation.partition = row.partition
     if row.kind == OperationKind.REDRIVE:
         wanted = pb.RedriveRequest.FromString(row.arguments)
         operation.dry_run, operation.discard = wanted.dry_run, wanted.discard
         operation.subscription = wanted.subscription
         operation.destination_topic = wanted.destination_topic
         operation.records_per_s_max = wanted.records_per_s_max
-    if row.reason:
-        operation.error.CopyFrom(_error(row))
     return operation
 
 
 def _error(row: Operation) -> errors_pb2.Error:
-    """What the controller noted when the operation failed."""
+    """Returns the error that the controller recorded when the operation failed."""
     reason = public_reason(row.reason)
     reason = reason if reason in KIND_OF else "UNSPECIFIED"
     return errors_pb2.Error(reason=f"REASON_{reason}", message=row.message, outcome_known=True)

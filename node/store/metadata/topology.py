@@ -10,6 +10,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID, MemberState
 from node.base.rpc.call import Call, Deadline
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.objects.endpoints import endpoints_of
+from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 
 _POLL_S = 0.02
@@ -47,8 +48,9 @@ class PartitionPlace(NamedTuple):
 class Topology:
     """Serves protocols whose clients choose the node for each partition themselves."""
 
-    def __init__(self, cluster: Cluster, access: CatalogAccess) -> None:
+    def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
         self._cluster = cluster
+        self._router = router
         self._access = access
         self._catalog = access.catalog
 
@@ -76,7 +78,7 @@ class Topology:
                 member.node_id,
                 endpoints_of(self._catalog, member.node_id).get(protocol, ""),
                 member.zone,
-                self._is_reachable(member.node_id),
+                self._router.reaches(member.node_id),
             )
             for member in self._catalog.members()
         ]
@@ -92,7 +94,7 @@ class Topology:
     def places(self, topic: Topic) -> list[PartitionPlace]:
         """Returns the place of each partition, in order."""
         members = (member.node_id for member in self._catalog.members())
-        live = frozenset(filter(self._is_reachable, members))
+        live = frozenset(filter(self._router.reaches, members))
         found = []
         for group_id in topic.group_ids:
             group = self._catalog.group(group_id)
@@ -133,11 +135,4 @@ class Topology:
 
     def _leader(self, group_id: int) -> int:
         known = self._cluster.leader_of(group_id)
-        return known[0] if known is not None and self._is_reachable(known[0]) else 0
-
-    def _is_reachable(self, node_id: int) -> bool:
-        """Also checks the connection, which reveals a killed node sooner than heartbeats do."""
-        cluster = self._cluster
-        if node_id == cluster.node_id:
-            return True
-        return cluster.is_alive(node_id) and cluster.trouble(node_id) is None
+        return known[0] if known is not None and self._router.reaches(known[0]) else 0

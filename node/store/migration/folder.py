@@ -61,17 +61,13 @@ async def _migrate_locked(path: Path, *, dry_run: bool) -> MigrationResult:
     assert identity is not None
     if not needs_migration(path):
         return MigrationResult(identity.node_id, was_needed=False)
-    contents = await _trial_run(path)
+    with linked_copy(path, _TRIAL) as trial:
+        contents = await _rewrite_engine(trial)
     if not dry_run:
         write_identity(path, replace(identity, migrating=True))
         await _rewrite_engine(path)
         write_identity(path, replace(identity, migrating=False))
     return MigrationResult(identity.node_id, was_needed=True, contents=contents)
-
-
-async def _trial_run(path: Path) -> Contents | None:
-    with linked_copy(path, _TRIAL) as trial:
-        return await _rewrite_engine(trial)
 
 
 @contextlib.contextmanager

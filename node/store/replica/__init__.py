@@ -1,1 +1,1 @@
-"""Manages the partition replicas on this node: applied state, codec, maintenance and compaction."""
+"""Manages the partition replicas on this node: applied state, codec, clocks and compaction."""

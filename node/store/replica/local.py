@@ -109,15 +109,10 @@ class LocalReplicas:
         self._consumed: dict[int, None] = {}  # group ids, maintained by the stores
         self._changed: dict[int, None] = {}  # groups to reconcile
         self._has_work = asyncio.Event()
-        self._is_current = False  # whether the local catalog has caught up
+        self.is_catalog_current = False  # The catalog of a restarted node may be outdated.
         self._unopened: dict[int, None] = {}  # ids of replicas that this software cannot open
         cluster.on_change(self._catalog_changed)
         cluster.watch_leaders(self._leader_changed)
-
-    @property
-    def is_catalog_current(self) -> bool:
-        """False while the catalog of a restarted node may still be outdated."""
-        return self._is_current
 
     def get(self, group_id: int) -> LocalReplica | None:
         return self._replicas.get(group_id)
@@ -169,10 +164,10 @@ class LocalReplicas:
     async def sweep(self) -> None:
         """Deletes the replicas that were unassigned while this node was down. It first waits for a
         current catalog, because an outdated one may lack replicas that are still assigned."""
-        while not self._is_current:
+        while not self.is_catalog_current:
             with contextlib.suppress(ControllerUnavailable):
                 await self._cluster.controller.refresh()
-                self._is_current = True
+                self.is_catalog_current = True
         for group_id in range(CONTROLLER_GROUP_ID + 1, self._catalog.counters.next_group_id):
             if group_id % _GROUPS_PER_YIELD == 0:
                 await asyncio.sleep(0)
@@ -194,8 +189,8 @@ class LocalReplicas:
             self._delete(local)  # It was assigned earlier, so this change is not a replay.
         identity = self._identity(group_id)
         if row is None or not assigned:
-            if self._is_current and self._is_stored(identity):
-                self._purge(self._engine.new_batch(), group_id, identity[0])
+            if self.is_catalog_current and self._is_stored(identity):
+                self._purge(self._engine.new_batch(), group_id, identity[0], deleted=True)
             return
         if assigned in self._unopened or identity >= (assigned, True):
             return  # In the second case, the catalog is replaying a deleted replica.
@@ -253,7 +248,7 @@ class LocalReplicas:
         self._on_deleted(local.group_id, local.log.log_bytes)
         batch = self._engine.new_batch()
         self._cluster.remove_replica(local.group_id, batch)
-        self._purge(batch, local.group_id, local.group.replica_id)
+        self._purge(batch, local.group_id, local.group.replica_id, deleted=True)
 
     def _identity(self, group_id: int) -> tuple[int, bool]:
         """Returns the group's last replica id on this node, and whether it was deleted. Raises
@@ -276,16 +271,12 @@ class LocalReplicas:
         """Claims the group's storage for a replica, and deletes the data of any earlier one."""
         known, _ = self._identity(group_id)
         assert known <= replica_id, f"group {group_id}: replica {known} was here after {replica_id}"
-        if known == replica_id:
-            return
-        batch = self._engine.new_batch()
-        delete_all(self._engine, batch, *keys.group_bounds(group_id))
-        identity = REPLICA_IDENTITY.pack(replica_id, False)
-        batch.put(keys.group_key(group_id, keys.IDENTITY), identity)
-        self._engine.write(batch)
+        if known != replica_id:
+            self._purge(self._engine.new_batch(), group_id, replica_id, deleted=False)
 
-    def _purge(self, batch: WriteBatch, group_id: int, replica_id: int) -> None:
-        """Writes the batch, deletes the group's data and records the deletion, all atomically."""
+    def _purge(self, batch: WriteBatch, group_id: int, replica_id: int, *, deleted: bool) -> None:
+        """Writes the batch, deletes the group's data and stores its `_identity`, all atomically."""
         delete_all(self._engine, batch, *keys.group_bounds(group_id))
-        batch.put(keys.group_key(group_id, keys.IDENTITY), REPLICA_IDENTITY.pack(replica_id, True))
+        identity = REPLICA_IDENTITY.pack(replica_id, deleted)
+        batch.put(keys.group_key(group_id, keys.IDENTITY), identity)
         self._engine.write(batch)

@@ -9,6 +9,7 @@ run only after that.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -163,8 +164,8 @@ class PartitionStore:
         self._log_time_base_ms = 0
         self._monotonic_base_ms = 0
         self._stamped_wall_ms = 0
-        self._expiry_cursor = _BucketCursor()
-        self._drop_cursor = _BucketCursor()
+        self._expiry_cursor = itertools.count()
+        self._drop_cursor = itertools.count()
         self._due_trims = DueTrims(self._due_times)
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
@@ -433,7 +434,7 @@ class PartitionStore:
         if producers.count > _CROWDED_PRODUCERS:
             expiry_ms = min(expiry_ms, _CROWDED_EXPIRY_MS)
         due: list[int] = []
-        for bucket in self._expiry_cursor.next(producers.bucket_count):
+        for bucket in _next_buckets(self._expiry_cursor, producers.bucket_count):
             due += filter(is_nameless, producers.idle_in(bucket, stamp.log_time_ms - expiry_ms))
         due = due[:EXPIRE_PRODUCERS_MAX]
         return ExpireProducers(stamp, tuple(due), expiry_ms) if due else None
@@ -445,7 +446,7 @@ class PartitionStore:
         machine = self.machine
         known = [queue.subscription_id for queue in machine.queues]
         tables = [table for table in (machine.positions, machine.origins) if not table.is_empty]
-        for bucket in self._drop_cursor.next(SUBSCRIPTION_BUCKETS) if tables else ():
+        for bucket in _next_buckets(self._drop_cursor, SUBSCRIPTION_BUCKETS) if tables else ():
             for table in tables:
                 known += table.ids_in(bucket)
         due = tuple(dict.fromkeys(filter(is_deleted, known)))
@@ -698,12 +699,6 @@ def index_row(appended: RecordsAppended) -> RecordRow:
     )
 
 
-class _BucketCursor:
+def _next_buckets(cursor: Iterator[int], bucket_count: int) -> list[int]:
     """Cycles through the buckets of a table, a few on each call."""
-
-    def __init__(self) -> None:
-        self._at = 0
-
-    def next(self, bucket_count: int) -> list[int]:
-        begin, self._at = self._at, (self._at + _BUCKETS_PER_SCAN) % bucket_count
-        return [(begin + number) % bucket_count for number in range(_BUCKETS_PER_SCAN)]
+    return [next(cursor) % bucket_count for _ in range(_BUCKETS_PER_SCAN)]

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
 
-from cluster.interfaces import CorruptEntry, CorruptRow, Engine, Entry, StorageError, WriteBatch
+from cluster.interfaces import CorruptEntry, CorruptRow, Engine, Entry, StorageError
 from node.base.background.timing import QUICK_RETRY_S, every, poll_until
 from node.base.counters import NodeCounters
 from node.base.records.ingest import BatchRefused
@@ -122,9 +122,13 @@ class CompactionSweeper:
         batch, log_bytes = self._engine.new_batch(), local.log.log_bytes
         for new, saved_bytes in rewritten:
             local.log.shrink(batch, new, saved_bytes)
-        runs = [(run, sum(sizes)) for run, sizes in emptied if run]
+        runs = []
+        for run, sizes in emptied:
+            if run:
+                local.store.index.delete_rows(batch, run)
+                runs.append((run[0].entry_index, run[-1].entry_index, max(1, sum(sizes))))
         if runs or rewritten:
-            _delete(local, batch, runs)
+            local.log.delete_runs(batch, runs)
             self._engine.write(batch)
         self._counters.compaction_reclaimed_bytes += log_bytes - local.log.log_bytes
         return work
@@ -158,12 +162,3 @@ def _without(entry: Entry, row: RecordRow, removed: int) -> Entry | None:
     assert isinstance(append, Append), f"entry {entry.index} holds no records"
     data = codec.encode(replace(append, batch=smaller))
     return Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
-
-
-def _delete(
-    local: LocalReplica, batch: WriteBatch, runs: list[tuple[list[RecordRow], int]]
-) -> None:
-    for rows, _ in runs:
-        local.store.index.delete_rows(batch, rows)
-    entries = [(rows[0].entry_index, rows[-1].entry_index, max(1, size)) for rows, size in runs]
-    local.log.delete_runs(batch, entries)

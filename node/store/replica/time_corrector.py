@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 
 from cluster import features
 from cluster.api import RaftRefused
+from node.base.background.timing import wait_at_most
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
 
@@ -32,11 +32,8 @@ class TimeCorrector:
         self._has_requests.set()
 
     async def run(self) -> None:
-        loop = asyncio.get_running_loop()
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(loop.time() + self._interval_s):
-                    await self._serve_requests()
+            await wait_at_most(self._interval_s, self._serve_requests())
             await self._correct_all(self._replicas.led())
 
     async def _serve_requests(self) -> None:

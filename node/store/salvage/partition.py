@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from cluster.interfaces import Entry, EntryKind
 from node.base.records.sparse import is_dense, places_of
@@ -136,10 +137,8 @@ def _unreadable(
 
 
 def _rows(machine: PartitionMachine, index: RecordIndex) -> Iterator[RecordRow]:
-    for row in index.rows(machine.first_offset):
-        if row.base_offset >= machine.next_offset:
-            return
-        yield row
+    rows = index.rows(machine.first_offset)
+    return takewhile(lambda row: row.base_offset < machine.next_offset, rows)
 
 
 def _repeat_removals(stored: StoredReplica, machine: PartitionMachine, spared: list[Range]) -> None:
@@ -206,10 +205,8 @@ class _Replay:
 
     def follow(self, checkpoint: PartitionMachine, live_index: int) -> None:
         """Begins at the first record of a later state, and skips the offsets it has removed."""
-        self.machine.first_offset, self._live_offset = (
-            checkpoint.first_offset,
-            checkpoint.live_offset,
-        )
+        self.machine.first_offset = checkpoint.first_offset
+        self._live_offset = checkpoint.live_offset
         self._pass(live_index - 1, checkpoint.first_offset)
         self._knows_offset = True
 
@@ -230,7 +227,8 @@ class _Replay:
             if not isinstance(command, c.Append):
                 self._apply(entry, command)
             elif not self._has_gap:
-                self._store(entry, command)
+                _, effects = machine.apply(entry.index, entry.term, command)
+                self._put_rows(effects)
             else:
                 # The ends of old transactions were deleted, as were the batches of aborted ones.
                 if entry.index < self._stored.first_index:
@@ -309,7 +307,7 @@ class _Replay:
             if not self._restored_rows:
                 self._restored_from = machine.next_offset
             self._restored_rows += 1
-            self._store(entry, append, is_forced=True)
+            self._put_rows(self._force(entry, append))
 
     def _force(self, entry: Entry, append: c.Append) -> tuple[c.Effect, ...]:
         """Stores the batch even if its producer's state is outdated."""
@@ -321,11 +319,7 @@ class _Replay:
                 break
         return effects
 
-    def _store(self, entry: Entry, append: c.Append, *, is_forced: bool = False) -> None:
-        if is_forced:
-            effects = self._force(entry, append)
-        else:
-            _, effects = self.machine.apply(entry.index, entry.term, append)
+    def _put_rows(self, effects: Iterable[c.Effect]) -> None:
         for effect in effects:
             if isinstance(effect, c.RecordsAppended):
                 self._index.put(self._stored.engine.open_batch(), index_row(effect))

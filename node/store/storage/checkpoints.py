@@ -125,28 +125,21 @@ class CheckpointStore:
         return keys.segment_key(self._prefix, self._manifest.generation + 1, name)
 
     def _read_manifest(self, reader: EngineReader) -> _Manifest:
-        row = self._row(reader, self._meta_key)
-        if row is None:
-            return _Manifest(0, None, {})
         try:
-            return _decode(unseal(row))
-        except ValueError as error:
+            row = reader.get(self._meta_key)
+            return _Manifest(0, None, {}) if row is None else _decode(unseal(row))
+        except (CorruptRow, ValueError) as error:
             raise CorruptCheckpoint(f"checkpoint of group {self._group_id}: {error}") from error
 
     def _read(self, reader: EngineReader, key: bytes) -> bytes:
-        row = self._row(reader, key)
         try:
-            if row is None:
+            if (row := reader.get(key)) is None:
                 raise ValueError("it is missing")
             return unseal(row)
         except ValueError as error:
             raise CorruptCheckpoint(
                 f"checkpoint of group {self._group_id}, row {key[8:]!r}: {error}"
             ) from error
-
-    def _row(self, reader: EngineReader, key: bytes) -> bytes | None:
-        try:
-            return reader.get(key)
         except CorruptRow as error:
             raise CorruptCheckpoint(f"checkpoint of group {self._group_id}: {error}") from error
 

@@ -18,7 +18,6 @@ from the measured behaviour of rocksdict 0.3.29:
 from __future__ import annotations
 
 import logging
-import os
 import shutil
 import struct
 import sys
@@ -30,7 +29,7 @@ from pathlib import Path
 import rocksdict
 
 from cluster.interfaces import CorruptRow, LostDurableData, StorageError, WriteBatch
-from node.store.storage.durability import DurableMark, Flusher, FlushStatistics
+from node.store.storage.durability import DurableMark, Flusher
 from node.store.storage.engine_compaction import Compactor
 from node.store.storage.engine_options import (
     LEVEL_ZERO_FILES_MAX,
@@ -104,7 +103,7 @@ class RocksEngine:
         self._compaction_bytes_max = _COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes
         self._mark = mark
         self._path = path
-        self._commit_number = mark.number
+        self.commit_number = mark.number  # of the last batch written
         self._open_batch: _Batch | None = None
         self._poison: StorageError | None = None
         self._closed = False
@@ -116,6 +115,7 @@ class RocksEngine:
         self._compactor = Compactor(database, path)
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._flusher = Flusher(lambda: self._database.flush_wal(True), mark, self._attempt)
+        self.flushes = self._flusher.statistics
 
     @classmethod
     def create(
@@ -191,18 +191,9 @@ class RocksEngine:
     # Writing
 
     @property
-    def commit_number(self) -> int:
-        """The number of the last batch written."""
-        return self._commit_number
-
-    @property
     def durable_number(self) -> int:
         """The number of the last batch that is known to be durable."""
         return self._flusher.durable_number
-
-    @property
-    def flushes(self) -> FlushStatistics:
-        return self._flusher.statistics
 
     def new_batch(self) -> WriteBatch:
         return _Batch()
@@ -230,13 +221,13 @@ class RocksEngine:
             self._write(batch)
 
     def _write(self, batch: _Batch) -> None:
-        number = self._commit_number + 1
+        number = self.commit_number + 1
         try:
             batch.put(COMMIT_NUMBER, number.to_bytes(8, "big"))
             self._database.write(batch.raw)
         except Exception as error:
             raise self._poisoned(f"cannot write batch {number}: {error}") from error
-        self._commit_number = number
+        self.commit_number = number
         self._range_tombstones += batch.range_tombstones
         if self._range_tombstones >= RANGE_TOMBSTONES_MAX:
             self._flush_memtable()
@@ -256,11 +247,11 @@ class RocksEngine:
     async def sync(self) -> None:
         """Makes all written batches durable. Returns at once if they already are."""
         self._write_open_batch()
-        await self._flusher.sync(self._commit_number)
+        await self._flusher.sync(self.commit_number)
 
     def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
         self._write_open_batch()
-        self._flusher.start_sync(self._commit_number, done)
+        self._flusher.start_sync(self.commit_number, done)
 
     @property
     def pressure(self) -> float:
@@ -316,10 +307,9 @@ class RocksEngine:
     def disk_free_bytes(self) -> int:
         """Returns the file system space available to this process. Raises StorageError."""
         try:
-            status = os.statvfs(self._path)
+            return shutil.disk_usage(self._path).free
         except OSError as error:
             raise StorageError(f"cannot ask for the room on {self._path}: {error}") from error
-        return status.f_bavail * status.f_frsize
 
     def flush_running_s(self) -> float:
         """Returns the age of the running flush, or 0 if there is none."""

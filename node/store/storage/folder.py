@@ -182,12 +182,10 @@ class DataFolder:
         self._initialise(replace(self._identity, former_cluster_id=former))
 
     def disk_free_bytes(self) -> int:
-        status = os.statvfs(self.path)
-        return status.f_bavail * status.f_frsize
+        return shutil.disk_usage(self.path).free
 
     def disk_total_bytes(self) -> int:
-        status = os.statvfs(self.path)
-        return status.f_blocks * status.f_frsize
+        return shutil.disk_usage(self.path).total
 
     def flush_mean_ms(self) -> tuple[int, float]:
         return self.engine.flushes.count, self.engine.flushes.mean_ms

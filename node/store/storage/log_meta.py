@@ -77,12 +77,7 @@ def encode_hard_state(hard_state: HardState) -> bytes:
 
 def decode_hard_state(data: bytes) -> HardState:
     """Raises ValueError if the row is corrupt or has an unknown version."""
-    try:
-        version, term, voted_for, commit_index = _HARD_STATE.unpack(unseal(data))
-    except struct.error as error:
-        raise ValueError(f"not a hard state: {error}") from error
-    _check_version(version)
-    return HardState(term, voted_for, commit_index)
+    return HardState(*_unpack(_HARD_STATE, data, "a hard state"))
 
 
 def encode_last_index(index: int) -> bytes:
@@ -91,13 +86,17 @@ def encode_last_index(index: int) -> bytes:
 
 def decode_last_index(data: bytes) -> int:
     """Raises ValueError if the row is corrupt or has an unknown version."""
+    return _unpack(_LAST_INDEX, data, "a last index")[0]
+
+
+def _unpack(layout: struct.Struct, data: bytes, what: str) -> list[int]:
+    """Returns the numbers that follow the version in a sealed row."""
     try:
-        version, index = _LAST_INDEX.unpack(unseal(data))
+        version, *numbers = layout.unpack(unseal(data))
     except struct.error as error:
-        raise ValueError(f"not a last index: {error}") from error
+        raise ValueError(f"not {what}: {error}") from error
     _check_version(version)
-    last_index: int = index
-    return last_index
+    return numbers
 
 
 def seal(data: bytes) -> bytes:

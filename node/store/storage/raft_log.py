@@ -87,34 +87,18 @@ class RaftLog:
     def _reset(self, meta: LogMeta) -> None:
         """Resets the state to an empty tail after the compaction point of `meta`."""
         self._meta = meta
-        self._last_index = meta.first_index - 1
-        self._hard_state = HardState()
-        self._configurations = [meta.base]
+        self.last_index = meta.first_index - 1
+        self.hard_state = HardState()
+        self.configurations = [meta.base]
         self._terms = TermRuns()
         self._sizes = LogSizes(meta.first_index)
-        self._staged_from = self._staged_index = self._staged_bytes = 0
+        self._staged_from = self.staged_index = self._staged_bytes = 0
         self._cache.restart(meta.first_index)
         self._set_prefixes()
 
     @property
     def first_index(self) -> int:
         return self._meta.first_index
-
-    @property
-    def last_index(self) -> int:
-        return self._last_index
-
-    @property
-    def hard_state(self) -> HardState:
-        return self._hard_state
-
-    @property
-    def configurations(self) -> Sequence[tuple[int, Configuration]]:
-        return self._configurations
-
-    @property
-    def staged_index(self) -> int:
-        return self._staged_index
 
     @property
     def log_bytes(self) -> int:
@@ -134,15 +118,15 @@ class RaftLog:
             if index == first - 1:
                 return self._meta.base_term
             raise Compacted(f"term of {index}: group {self.group_id} begins at {first}")
-        if index > self._last_index:
-            raise IndexError(f"term of {index}: group {self.group_id} ends at {self._last_index}")
+        if index > self.last_index:
+            raise IndexError(f"term of {index}: group {self.group_id} ends at {self.last_index}")
         return self._terms.at(index)
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         if low < self._meta.first_index:
             raise Compacted(f"{low}: group {self.group_id} begins at {self._meta.first_index}")
-        if not low <= high <= self._last_index:
-            raise IndexError(f"[{low}, {high}]: group {self.group_id} ends at {self._last_index}")
+        if not low <= high <= self.last_index:
+            raise IndexError(f"[{low}, {high}]: group {self.group_id} ends at {self.last_index}")
         cached_from = self._cache.first_index
         if low >= cached_from:
             return self._cache.entries(low, high, bytes_max) or [self._cached(low)]
@@ -156,12 +140,12 @@ class RaftLog:
     def entry(self, index: int, snapshot: EngineSnapshot | None = None) -> Entry | None:
         if snapshot is not None:
             return self._read_entry(snapshot, self._meta_in(snapshot), index)
-        in_tail = self._meta.first_index <= index <= self._last_index
+        in_tail = self._meta.first_index <= index <= self.last_index
         if in_tail and (cached := self._cache.get(index)) is not None:
             return cached
         found = self._read_entry(self._engine, self._meta, index)
         if found is None and in_tail:
-            raise CorruptEntry(f"entry {index} of group {self.group_id} is missing", index=index)
+            raise self._corrupt(index)
         return found
 
     def tail_start(self, bytes_max: int) -> int:
@@ -177,11 +161,11 @@ class RaftLog:
 
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
         first, last = entries[0].index, entries[-1].index
-        assert self._meta.first_index <= first <= self._last_index + 1, (
+        assert self._meta.first_index <= first <= self.last_index + 1, (
             f"group {self.group_id}: append of {first} to"
-            f" [{self._meta.first_index}, {self._last_index}]"
+            f" [{self._meta.first_index}, {self.last_index}]"
         )
-        if first <= self._last_index:
+        if first <= self.last_index:
             self._truncate(batch, first, last)
         put, prefix, index = batch.put, self._tail_prefix, first
         for entry in entries:
@@ -192,40 +176,40 @@ class RaftLog:
             self._terms.append(index, entry.term)
             index += 1
         put(self._last_index_key, log_meta.encode_last_index(last))
-        self._last_index = last
+        self.last_index = last
         self._sizes.add(last, _stored_bytes(entries))
         self._cache.append(batch, entries)
 
     def put_hard_state(self, batch: WriteBatch, hard_state: HardState) -> None:
-        if hard_state != self._hard_state:
+        if hard_state != self.hard_state:
             batch.put(self._hard_state_key, log_meta.encode_hard_state(hard_state))
-            self._hard_state = hard_state
+            self.hard_state = hard_state
 
     def found(self, batch: WriteBatch, configuration: Configuration) -> None:
         """Stores the initial configuration of a founding replica, as if it were at index 0."""
-        assert self._last_index == 0, f"group {self.group_id} has a log up to {self._last_index}"
+        assert self.last_index == 0, f"group {self.group_id} has a log up to {self.last_index}"
         self._put_meta(batch, replace(self._meta, base=(0, configuration)))
-        self._configurations = [(0, configuration)]
+        self.configurations = [(0, configuration)]
 
     def compact(self, batch: WriteBatch, index: int) -> None:
         meta = self._meta
-        assert meta.first_index - 1 <= index <= self._last_index, (
-            f"group {self.group_id}: compact to {index} of [{meta.first_index}, {self._last_index}]"
+        assert meta.first_index - 1 <= index <= self.last_index, (
+            f"group {self.group_id}: compact to {index} of [{meta.first_index}, {self.last_index}]"
         )
         if index < meta.first_index:
             return
         base_term = self.term(index)
-        below = [found for found in self._configurations if found[0] <= index]
+        below = [found for found in self.configurations if found[0] <= index]
         for folded, _ in below:
             batch.delete(keys.index_key(self._configuration_prefix, folded))
-        self._configurations = [below[-1], *self._configurations[len(below) :]]
+        self.configurations = [below[-1], *self.configurations[len(below) :]]
         self._terms.drop_below(index + 1)
         self._cache.drop_below(index + 1)
         self._put_meta(
             batch, replace(meta, first_index=index + 1, base_term=base_term, base=below[-1])
         )
         self._put_sizes(batch)
-        if 0 < self._staged_index <= index:
+        if 0 < self.staged_index <= index:
             self.unstage(batch)  # The log has passed an abandoned catch-up.
 
     def delete_history(self, batch: WriteBatch, below: int) -> None:
@@ -258,7 +242,7 @@ class RaftLog:
         self._put_sizes(batch)
 
     def repair(self, batch: WriteBatch, entry: Entry) -> None:
-        assert entry.index <= self._last_index, f"entry {entry.index} is not in the log"
+        assert entry.index <= self.last_index, f"entry {entry.index} is not in the log"
         if entry.index < self._sizes.low:
             return  # deleted meanwhile
         prefix = keys.entry_prefix(self.group_id, self._meta.generation_of(entry.index))
@@ -276,18 +260,18 @@ class RaftLog:
         self._staged_from = self._staged_from or entries[0].index
         for entry in entries:
             batch.put(keys.index_key(self._staged_prefix, entry.index), entry.encoded)
-            self._staged_index = max(self._staged_index, entry.index)
+            self.staged_index = max(self.staged_index, entry.index)
         self._staged_bytes += _stored_bytes(entries)
         batch.put(self._staged_key, self._staged_bytes.to_bytes(8, "big"))
 
     def unstage(self, batch: WriteBatch) -> None:
         self._delete_range(batch, self._meta.generation + 1, 0, None)
         batch.delete(self._staged_key)
-        self._staged_from = self._staged_index = self._staged_bytes = 0
+        self._staged_from = self.staged_index = self._staged_bytes = 0
 
     def switch(self, batch: WriteBatch, meta: CheckpointMeta, applied_index: int) -> None:
         assert applied_index < meta.index, f"checkpoint {meta.index} is not above {applied_index}"
-        assert applied_index <= self._last_index, f"applied {applied_index} > {self._last_index}"
+        assert applied_index <= self.last_index, f"applied {applied_index} > {self.last_index}"
         old, above = self._meta, applied_index + 1
         for segment in old.segments:
             self._delete_range(batch, segment.generation, above, None)
@@ -300,10 +284,10 @@ class RaftLog:
         segments = (*kept, Segment(staged, above if kept else 1))
         sizes, staged_from, staged_bytes = self._sizes, self._staged_from, self._staged_bytes
         sizes.truncate(above)
-        hard_state = self._hard_state
+        hard_state = self.hard_state
         base = (meta.index, meta.configuration)
         self._reset(LogMeta(meta.index + 1, meta.term, base, segments))
-        self._hard_state = hard_state
+        self.hard_state = hard_state
         self._sizes = sizes
         if above < staged_from <= meta.index:
             sizes.skip(staged_from - 1)  # The sender had trimmed these entries.
@@ -340,16 +324,16 @@ class RaftLog:
         if (row := engine.get(self._meta_key)) is not None:
             self._reset(LogMeta.decode(row))
         if (row := engine.get(self._hard_state_key)) is not None:
-            self._hard_state = log_meta.decode_hard_state(row)
+            self.hard_state = log_meta.decode_hard_state(row)
         if (row := engine.get(self._sizes_key)) is not None:
             self._sizes = LogSizes.decode(row)
         if (row := engine.get(self._last_index_key)) is not None:
-            self._last_index = log_meta.decode_last_index(row)
+            self.last_index = log_meta.decode_last_index(row)
         prefix = self._configuration_prefix
         for key, row in engine.scan(prefix, keys.prefix_end(prefix)):
             index = int.from_bytes(key[-8:], "big")
-            self._configurations.append((index, Configuration.decode(log_meta.unseal(row))))
-        self._cache.restart(self._last_index + 1)
+            self.configurations.append((index, Configuration.decode(log_meta.unseal(row))))
+        self._cache.restart(self.last_index + 1)
 
     def _load_staged(self) -> None:
         """Finds how far an interrupted catch-up got. If either end is corrupt, it starts again.
@@ -361,12 +345,12 @@ class RaftLog:
             for key, _ in self._engine.scan(begin, end):
                 self._staged_from = int.from_bytes(key[-8:], "big")
                 last, _ = next(self._engine.scan(begin, end, reverse=True))
-                self._staged_index = int.from_bytes(last[-8:], "big")
+                self.staged_index = int.from_bytes(last[-8:], "big")
                 size = self._engine.get(self._staged_key) or b""
                 self._staged_bytes = int.from_bytes(size, "big")
                 break
         except CorruptRow:
-            self._staged_from = self._staged_index = self._staged_bytes = 0
+            self._staged_from = self.staged_index = self._staged_bytes = 0
 
     def _load_tail(self) -> Iterator[None]:
         """Verifies every entry of the tail. Raises ValueError at a gap or a bad CRC."""
@@ -386,15 +370,16 @@ class RaftLog:
             if step_bytes >= _LOAD_STEP_BYTES:
                 step_bytes = 0
                 yield
-        if expected != self._last_index + 1:
-            raise ValueError(f"entries end at {expected - 1}, and {self._last_index} was the last")
+        if expected != self.last_index + 1:
+            raise ValueError(f"entries end at {expected - 1}, and {self.last_index} was the last")
 
     def _read_tail(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         """Reads the prefix of [low, high] that fits in `bytes_max`, but at least one entry."""
         found: list[Entry] = []
         left_bytes, expected = bytes_max, low
+        begin, end = (keys.index_key(self._tail_prefix, index) for index in (low, high + 1))
         try:
-            for key, row in self._tail_rows(low, high):
+            for key, row in self._engine.scan(begin, end):
                 index = int.from_bytes(key[-8:], "big")
                 entry = self._decode(index, row)
                 if index != expected:
@@ -406,27 +391,21 @@ class RaftLog:
                 found.append(entry)
                 expected += 1
         except CorruptRow as error:
-            raise CorruptEntry(
-                f"entry {expected} of group {self.group_id}: {error}", index=expected
-            ) from error
+            raise self._corrupt(expected, error) from error
         if expected <= high:
-            raise CorruptEntry(
-                f"entry {expected} of group {self.group_id} is missing", index=expected
-            )
+            raise self._corrupt(expected)
         return found
 
-    def _tail_rows(self, low: int, high: int) -> Iterator[tuple[bytes, bytes]]:
-        prefix = self._tail_prefix
-        return self._engine.scan(keys.index_key(prefix, low), keys.index_key(prefix, high + 1))
+    def _corrupt(self, index: int, error: CorruptRow | None = None) -> CorruptEntry:
+        how = " is missing" if error is None else f": {error}"
+        return CorruptEntry(f"entry {index} of group {self.group_id}{how}", index=index)
 
     def _read_entry(self, reader: EngineReader, meta: LogMeta, index: int) -> Entry | None:
         prefix = keys.entry_prefix(self.group_id, meta.generation_of(index))
         try:
             row = reader.get(keys.index_key(prefix, index))
         except CorruptRow as error:
-            raise CorruptEntry(
-                f"entry {index} of group {self.group_id}: {error}", index=index
-            ) from error
+            raise self._corrupt(index, error) from error
         return None if row is None else self._decode(index, row)
 
     def _decode(self, index: int, row: bytes) -> Entry:
@@ -451,17 +430,17 @@ class RaftLog:
         configuration = Configuration.decode(entry.data)
         key = keys.index_key(self._configuration_prefix, entry.index)
         batch.put(key, log_meta.seal(bytes(entry.data)))
-        self._configurations = [*self._configurations, (entry.index, configuration)]
+        self.configurations = [*self.configurations, (entry.index, configuration)]
 
     def _truncate(self, batch: WriteBatch, first: int, overwritten_to: int) -> None:
         """Discards the entries from `first` on. Those about to be overwritten are not deleted."""
         below = max(first, overwritten_to + 1)
-        if below <= self._last_index:
-            self._delete_entries(batch, below, self._last_index)
-        for index, _ in self._configurations:
+        if below <= self.last_index:
+            self._delete_entries(batch, below, self.last_index)
+        for index, _ in self.configurations:
             if index >= first:
                 batch.delete(keys.index_key(self._configuration_prefix, index))
-        self._configurations = [found for found in self._configurations if found[0] < first]
+        self.configurations = [found for found in self.configurations if found[0] < first]
         self._terms.truncate(first)
         self._sizes.truncate(first)
 

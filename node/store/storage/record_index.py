@@ -81,9 +81,7 @@ class RecordIndex:
 
     def find(self, offset: int, reader: EngineReader | None = None) -> RecordRow | None:
         """Returns the row that holds `offset`, or else the next row."""
-        for row in self.rows(offset, reader):
-            return row
-        return None
+        return next(self.rows(offset, reader), None)
 
     def rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
         """Lazily yields the rows from `find(offset)` on, as they are when iteration starts."""
@@ -108,9 +106,7 @@ class RecordIndex:
         return key
 
     def last(self) -> RecordRow | None:
-        for found in self._reader.scan(self._prefix, self._end, reverse=True):
-            return self._row(found)
-        return None
+        return self._first_of(self._prefix, reverse=True)
 
     def find_by_time(self, append_time_ms: int) -> RecordRow | None:
         """Returns the first row appended at or after the time, by a binary search over offsets."""
@@ -121,7 +117,7 @@ class RecordIndex:
         low, high = 0, last.base_offset
         while low < high:
             middle = (low + high) // 2
-            row = self._at_or_after(middle)
+            row = self._first_of(self._key(middle))
             assert row is not None, f"no row at or after {middle} of {high}"
             if row.append_time_ms >= append_time_ms:
                 found, high = row, middle
@@ -193,8 +189,9 @@ class RecordIndex:
     def _key(self, offset: int) -> bytes:
         return self._prefix + offset.to_bytes(8, "big")
 
-    def _at_or_after(self, offset: int) -> RecordRow | None:
-        for found in self._reader.scan(self._key(offset), self._end):
+    def _first_of(self, begin: bytes, *, reverse: bool = False) -> RecordRow | None:
+        """Returns the first row of a scan between `begin` and the end of the index."""
+        for found in self._reader.scan(begin, self._end, reverse=reverse):
             return self._row(found)
         return None
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import shutil
 import zlib
 from collections.abc import Callable, Sequence
@@ -70,8 +69,7 @@ class SpillFolder:
 
     def _write(self, file: Path, data: bytes) -> None:
         # The free space that `DiskWatch` last sampled does not reflect the latest writes.
-        status = os.statvfs(self._path.parent)
-        if status.f_bavail * status.f_frsize - len(data) < self._reserved_bytes:
+        if shutil.disk_usage(self._path.parent).free - len(data) < self._reserved_bytes:
             raise OSError(errno.ENOSPC, "the remaining disk space is reserved for replicated data")
         content = data + _checksum(data)
         try:

@@ -44,9 +44,6 @@ class TailBudget:
         self._caches.pop(cache, None)
         self._caches[cache] = None
 
-    def shrank(self, size: int) -> None:
-        self.bytes -= size
-
     def forget(self, cache: TailCache) -> None:
         self._caches.pop(cache, None)
 
@@ -110,10 +107,8 @@ class TailCache:
         """Discards the entries from `index` on."""
         if index < self.first_index:
             self.restart(index)
-            return
-        at = index - self.first_index
-        if at < len(self._entries):
-            self._drop(at, len(self._entries))
+        else:
+            self._drop(index - self.first_index, len(self._entries))
 
     def drop_below(self, index: int) -> None:
         """Evicts the entries below `index` that can be read from the engine."""
@@ -145,7 +140,7 @@ class TailCache:
         size = _size(self._entries[begin:end])
         del self._entries[begin:end]
         self.bytes -= size
-        self._budget.shrank(size)
+        self._budget.bytes -= size
 
 
 def _size(entries: Sequence[Entry]) -> int:

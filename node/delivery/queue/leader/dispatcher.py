@@ -223,7 +223,7 @@ class Dispatcher:
         settings = self._node.settings_of(subscription_id)
         queue = self.local.store.machine.queues.numbered(number)
         if settings is None or queue is None:
-            return  # It was deleted, and node/store/replica/maintenance.py will drop it.
+            return  # It was deleted, and node/log/maintenance.py will drop it.
         known = settings
 
         def current_settings() -> QueueSettings:

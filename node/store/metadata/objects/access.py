@@ -9,7 +9,7 @@ from cluster.api import RandomSource
 from cluster.controller.commands import CatalogCommand, Done
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.catalog_access import CatalogAccess, R
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.partition_router import PartitionRouter
@@ -61,33 +61,28 @@ class ObjectStore:
         """Proposes the command that `make(request_id)` derives from the current catalog, again
         after each lost race. Returns the stored object, or None once `make` returns None."""
         request_id = self._random.randrange(1, NUMBER_MAX)
-        await self._require_version(deadline)
-        try:
-            reply = await self._access.command(
-                lambda: _required(make(request_id)), o.ObjectStored, deadline
-            )
-        except _NothingToDo:
-            return None
-        return reply.row
+        reply = await self._command(lambda: make(request_id), o.ObjectStored, deadline)
+        return None if reply is None else reply.row
 
     async def delete(self, find: Callable[[], StoredObject | None], deadline: Deadline) -> bool:
         """Deletes the object that `find` returns from the current catalog, if there is one."""
 
-        def make() -> CatalogCommand:
+        def make() -> CatalogCommand | None:
             if (row := find()) is None:
-                raise _NothingToDo
+                return None
             return o.DeleteObject(kind=row.kind, name=row.name, revision=row.revision)
 
-        await self._require_version(deadline)
-        try:
-            await self._access.command(make, Done, deadline)
-        except _NothingToDo:
-            return False
-        return True
+        return await self._command(make, Done, deadline) is not None
 
-    async def _require_version(self, deadline: Deadline) -> None:
+    async def _command(
+        self, make: Callable[[], CatalogCommand | None], reply_type: type[R], deadline: Deadline
+    ) -> R | None:
         if not self.is_enabled:
             await self.refresh(deadline)
+        try:
+            return await self._access.command(lambda: _required(make()), reply_type, deadline)
+        except _NothingToDo:
+            return None
 
 
 def not_known(what: str) -> RequestRefused:

@@ -24,9 +24,7 @@ def begin_growth(tables: SecurityTables, command: BeginGrowth) -> CatalogReply:
         return unknown_topic(tables, command.topic_id)
     if topic.pending_partitions or command.partitions <= topic.partitions:
         return Done()
-    if (
-        refused := refuse_growth(tables, topic, command.partitions, command.assignment)
-    ) is not None:
+    if refused := refuse_growth(tables, topic, command.partitions, command.assignment):
         return refused
     tables.put(replace(topic, pending_partitions=command.partitions))
     return Done()

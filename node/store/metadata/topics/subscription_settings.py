@@ -72,15 +72,15 @@ DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
 class QueueRules:
     """Holds the settings of a declared queue that its leader enforces. None means no limit."""
 
-    auto_delete: bool
-    priority_max: int
-    overflow: int
-    message_ttl_ms: int | None
-    idle_expiry_ms: int | None
-    length_max: int | None
-    length_bytes_max: int | None
-    dead_letter_exchange: str | None
-    dead_letter_routing_key: str | None
+    auto_delete: bool = False
+    priority_max: int = 0
+    overflow: int = 0
+    message_ttl_ms: int | None = None
+    idle_expiry_ms: int | None = None
+    length_max: int | None = None
+    length_bytes_max: int | None = None
+    dead_letter_exchange: str | None = None
+    dead_letter_routing_key: str | None = None
 
     @property
     def has_length_limit(self) -> bool:
@@ -184,10 +184,8 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
         raise bad_config("config.leased_records_max", "0 would lease nothing")
     if config.tenant_header and config.ordered_by_key:
         raise bad_config("config.tenant_header", "does not go together with ordered_by_key")
-    if len(config.tenant_header.encode()) > HEADER_NAME_BYTES_MAX:
-        raise bad_config("config.tenant_header", f"is longer than {HEADER_NAME_BYTES_MAX} bytes")
-    if len(config.subject_filter.encode()) > SUBJECT_BYTES_MAX:
-        raise bad_config("config.subject_filter", f"is longer than {SUBJECT_BYTES_MAX} bytes")
+    _check_length("config.tenant_header", config.tenant_header, HEADER_NAME_BYTES_MAX)
+    _check_length("config.subject_filter", config.subject_filter, SUBJECT_BYTES_MAX)
     if config.dead_letter_topic:
         _check_dead_letter_topic(config.dead_letter_topic, topic)
     elif config.dead_letter_expired:
@@ -219,9 +217,13 @@ def uses_lease_options(config: pb.SubscriptionConfig) -> bool:
     return bool(config.accept_late_acks or config.count_every_delivery or config.lease_total_ms_max)
 
 
+def _check_length(field: str, text: str, bytes_max: int) -> None:
+    if len(text.encode()) > bytes_max:
+        raise bad_config(field, f"is longer than {bytes_max} bytes")
+
+
 def _check_filter(expression: str) -> None:
-    if len(expression.encode()) > FILTER_BYTES_MAX:
-        raise bad_config("config.filter", f"is longer than {FILTER_BYTES_MAX} bytes")
+    _check_length("config.filter", expression, FILTER_BYTES_MAX)
     try:
         record_filter(expression)
     except FilterError as error:
@@ -303,17 +305,7 @@ def effective_config(config: pb.SubscriptionConfig) -> QueueConfig:
 
 def _rules_of(config: QueueConfig) -> QueueRules:
     given = {field.name: value for field, value in config.ListFields()}
-    return QueueRules(
-        auto_delete=config.auto_delete,
-        priority_max=config.priority_max,
-        overflow=config.overflow,
-        message_ttl_ms=given.get("message_ttl_ms"),
-        idle_expiry_ms=given.get("idle_expiry_ms"),
-        length_max=given.get("length_max"),
-        length_bytes_max=given.get("length_bytes_max"),
-        dead_letter_exchange=given.get("dead_letter_exchange"),
-        dead_letter_routing_key=given.get("dead_letter_routing_key"),
-    )
+    return QueueRules(**{f.name: given[f.name] for f in fields(QueueRules) if f.name in given})
 
 
 def refuse_declared_fields(config: pb.SubscriptionConfig, current: pb.SubscriptionConfig) -> None:

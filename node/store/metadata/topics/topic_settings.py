@@ -60,7 +60,7 @@ FIELDS = tuple(_RANGES)
 
 @dataclass(frozen=True, slots=True)
 class TopicSettings:
-    """Implements `MaintenanceSettings` of node/store/replica. A limit of 0 means no limit."""
+    """Holds the effective settings of a topic. A limit of 0 means no limit."""
 
     limits: BatchLimits
     machine: commands.Settings
@@ -92,12 +92,8 @@ def violations(config: pb.TopicConfig, *, feature_level_max: int) -> list[tuple[
             found.append((f"config.{name}", f"{value} is not within {least} to {most}{zero}"))
     full = with_defaults(config)
     if not found and full.batch_bytes_max < full.record_bytes_max:
-        found.append(
-            (
-                "config.batch_bytes_max",
-                f"{full.batch_bytes_max} is below record_bytes_max {full.record_bytes_max}",
-            )
-        )
+        why = f"{full.batch_bytes_max} is below record_bytes_max {full.record_bytes_max}"
+        found.append(("config.batch_bytes_max", why))
     is_refusing = full.dedup_overflow == pb.DEDUP_OVERFLOW_REFUSE and full.dedup_window_count
     if is_refusing and not full.dedup_window_ms:
         why = "must be set with DEDUP_OVERFLOW_REFUSE, or a full window takes no new id ever again"

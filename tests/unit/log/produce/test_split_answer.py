@@ -5,9 +5,26 @@ from __future__ import annotations
 import pytest
 
 from node.base.rpc.errors import RequestRefused
-from node.log.produce.split_answer import SplitAnswer, results_of
+from node.log.produce.split_answer import SplitAnswer
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2
+
+
+def results_of(response: wire.ProduceResponse, count: int) -> list[wire.ProduceResult]:
+    """Builds the expected result of each record the slow and obvious way."""
+    if response.results:
+        return list(response.results)
+    if response.HasField("error"):
+        return [wire.ProduceResult(partition=response.partition, error=response.error)] * count
+    return [
+        wire.ProduceResult(
+            partition=response.partition,
+            offset=response.base_offset + place,
+            append_time_ms=response.append_time_ms,
+            duplicate=response.duplicate,
+        )
+        for place in range(count)
+    ]
 
 
 def combined(*parts: wire.ProduceResponse) -> wire.ProduceResponse:

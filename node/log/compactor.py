@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Protocol
 
 from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
@@ -16,6 +15,8 @@ from node.base.background.timing import every
 from node.base.records.ingest import BatchRefused
 from node.partition.commands import Compact, EndCompaction, RecordsCompacted
 from node.partition.machine import PartitionMachine
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.topic_settings import TopicSettings, settings_of_number
 from node.store.replica import codec
 from node.store.replica.compaction_pass import CompactionPass
 from node.store.replica.local import LocalReplica, LocalReplicas
@@ -29,35 +30,23 @@ _PROPOSAL_S = 10.0
 _QueueStates = tuple[tuple[int, ...], ...]
 
 
-class CompactionSettings(Protocol):
-    @property
-    def compaction(self) -> bool: ...
-    @property
-    def compaction_lag_ms(self) -> int: ...
-    @property
-    def tombstone_retention_ms(self) -> int: ...
-
-
 class _PassAbandoned(Exception):
     """The pass must not continue. The next one starts from the replicated progress."""
 
 
 class KeyCompactor:
-    """Starts the passes that are due. `settings_of` and `queues_of` take a topic's number, and the
-    latter returns the ids of its queue subscriptions. `damaged` starts the repair of a replica."""
+    """Starts the passes that are due. `damaged` starts the repair of a replica."""
 
     def __init__(
         self,
         replicas: LocalReplicas,
+        catalog: TopicCatalog,
         *,
-        settings_of: Callable[[int], CompactionSettings | None],
-        queues_of: Callable[[int], Sequence[str]],
         damaged: Callable[[LocalReplica, StorageError], None],
         interval_ms: int,
     ) -> None:
         self._replicas = replicas
-        self._settings_of = settings_of
-        self._queues_of = queues_of
+        self._catalog = catalog
         self._damaged = damaged
         self._interval_s = interval_ms / 1000
         self._queues_seen: dict[int, _QueueStates] = {}  # by group, when its last pass began
@@ -104,22 +93,23 @@ class KeyCompactor:
             await CompactionPass(store, submit, end=end, expired_until_ms=expired_until_ms).run()
             self._queues_seen[local.group_id] = queues
 
-    def _settings_in_force(self, local: LocalReplica) -> CompactionSettings | None:
+    def _settings_in_force(self, local: LocalReplica) -> TopicSettings | None:
         """Returns None unless this node may compact the partition now."""
-        settings, machine = self._settings_of(local.topic), local.store.machine
+        settings, machine = settings_of_number(self._catalog, local.topic), local.store.machine
         if settings is None or not settings.compaction or not local.group.is_leader:
             return None
         if machine.machine_version < features.COMPACTION or not local.store.leader_term:
             return None
         # The machine cannot protect the records of a queue that it does not know yet.
-        is_known = all(machine.queues.get(one) is not None for one in self._queues_of(local.topic))
+        queues = self._catalog.queues_of(local.topic)
+        is_known = all(machine.queues.get(row.subscription_id) is not None for row in queues)
         return settings if is_known else None
 
     async def _submit(
         self,
         local: LocalReplica,
         term: int,
-        settings: CompactionSettings,
+        settings: TopicSettings,
         command: Compact | EndCompaction,
     ) -> RecordsCompacted:
         if self._settings_in_force(local) != settings:

@@ -11,12 +11,13 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
-from typing import Protocol
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
 from node.base.background.timing import every
-from node.partition.commands import Command, Settings
+from node.partition.commands import Command
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.topic_settings import TopicSettings, settings_of_number
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
 
@@ -25,22 +26,6 @@ logger = logging.getLogger(__name__)
 _PARTITIONS_PER_YIELD = 32
 _TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
 _DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
-
-
-class MaintenanceSettings(Protocol):
-    """Describes a topic. A limit of 0 is disabled. `machine` has the versioned settings that the
-    state machine needs."""
-
-    @property
-    def retention_ms(self) -> int: ...
-    @property
-    def retention_bytes(self) -> int: ...
-    @property
-    def retention_consumed(self) -> bool: ...
-    @property
-    def retention_keeps_backlog(self) -> bool: ...
-    @property
-    def machine(self) -> Settings: ...
 
 
 @dataclass(slots=True)
@@ -55,34 +40,21 @@ class _Findings:
 class LeaderMaintenance:
     """Proposes trims, expiries, settings and version upgrades.
 
-    `settings_of` and `subscriptions_of` take a topic number; the former returns None for a deleted
-    topic. Subscriptions are named by id, and `deletions` counts those ever deleted. Only producers
-    that are `is_nameless` expire, because the next process of a named one resumes from its stored
-    state. `machine_version` returns the newest version that every member can apply. `damaged`
-    starts the repair of a replica whose index cannot be read.
+    `damaged` starts the repair of a replica whose index cannot be read.
     """
 
     def __init__(
         self,
         replicas: LocalReplicas,
+        catalog: TopicCatalog,
         *,
-        settings_of: Callable[[int], MaintenanceSettings | None],
-        subscriptions_of: Callable[[int], Sequence[str]],
-        is_deleted: Callable[[str], bool],
-        deletions: Callable[[], int],
-        is_nameless: Callable[[int], bool],
-        machine_version: Callable[[], int],
         damaged: Callable[[LocalReplica, CorruptRow], None],
         interval_ms: int,
     ) -> None:
         self._replicas = replicas
-        self._settings_of = settings_of
-        self._subscriptions_of = subscriptions_of
-        self._is_deleted = is_deleted
-        self._deletions = deletions
+        self._catalog = catalog
+        self._is_deleted = catalog.is_deleted
         self._findings: dict[int, _Findings] = {}  # by group
-        self._is_nameless = is_nameless
-        self._machine_version = machine_version
         self._damaged = damaged
         self._interval_s = interval_ms / 1000
 
@@ -104,25 +76,26 @@ class LeaderMaintenance:
             if not local.store.is_trim_partial:
                 return
             await asyncio.sleep(_TRIM_PAUSE_S)
-            settings = self._settings_of(local.topic)
+            settings = settings_of_number(self._catalog, local.topic)
             if settings is None or not local.group.is_leader:
                 return
             self._trim(local, settings)
 
     def look_at(self, local: LocalReplica) -> None:
         """Proposes the commands that are due in one partition that this node leads."""
-        settings = self._settings_of(local.topic)
+        settings = settings_of_number(self._catalog, local.topic)
         if settings is None:
             return
         store = local.store
-        self._propose(local, store.due_machine_version(self._machine_version()))
+        self._propose(local, store.due_machine_version(self._catalog.counters.machine_version))
         self._propose(local, store.due_configure(settings.machine))
         has_retention = (
             settings.retention_ms or settings.retention_bytes or settings.retention_consumed
         )
         if has_retention or store.machine.redrives.is_used:
             self._trim(local, settings)
-        self._propose(local, store.due_expiry(self._is_nameless))
+        # Named producers never expire, because the next process of one resumes from its state.
+        self._propose(local, store.due_expiry(lambda one: not self._catalog.producer_by_id(one)))
         self._drop(local)
 
     def _drop(self, local: LocalReplica) -> None:
@@ -130,7 +103,8 @@ class LeaderMaintenance:
         since the last full scan."""
         store, found = local.store, self._findings.setdefault(local.group_id, _Findings())
         sizes = store.machine.positions.count, store.machine.origins.count
-        inputs = store.leader_term, self._deletions(), len(store.machine.queues), *sizes
+        deletions = self._catalog.deleted_subscription_count
+        inputs = store.leader_term, deletions, len(store.machine.queues), *sizes
         if inputs != found.drop_inputs:
             found.drop_inputs, found.fruitless_drop_scans = inputs, 0
         if found.fruitless_drop_scans < _DROP_SCANS:
@@ -138,7 +112,7 @@ class LeaderMaintenance:
             found.fruitless_drop_scans = 0 if command else found.fruitless_drop_scans + 1
             self._propose(local, command)
 
-    def _trim(self, local: LocalReplica, settings: MaintenanceSettings) -> None:
+    def _trim(self, local: LocalReplica, settings: TopicSettings) -> None:
         is_consumed_known = settings.retention_consumed and not local.is_moving_back
         queues = local.store.machine.queues if settings.retention_keeps_backlog else ()
         try:
@@ -164,7 +138,8 @@ class LeaderMaintenance:
         streams = list(filterfalse(self._is_deleted, machine.positions.ids()))
         found.slowest_stream = min(streams, key=machine.done_below, default="")
         queues = filterfalse(self._is_deleted, (queue.subscription_id for queue in machine.queues))
-        return tuple(dict.fromkeys((*self._subscriptions_of(local.topic), *streams, *queues)))
+        listed = (row.subscription_id for row in self._catalog.subscriptions_of(local.topic))
+        return tuple(dict.fromkeys((*listed, *streams, *queues)))
 
     def _propose(self, local: LocalReplica, command: Command | None) -> None:
         """Proposes without waiting. If the command is lost, it is due again at the next check."""
