@@ -30,7 +30,7 @@ from node.v1 import pending_pb2 as pb
 # These limit the stream entries of one command. New entries cost less, because they are delivered
 # in runs of consecutive ids.
 READ_ENTRIES_MAX = 10_000
-STEP_ENTRIES_MAX = 2_000
+STEP_ENTRIES_MAX = 1_000
 
 _Step = pb.GroupStep
 _Queued = tuple[LocalReplica, pb.GroupStep, asyncio.Future[pb.StepResult]]
@@ -40,7 +40,6 @@ _FEW_RUNS = 16
 _SCANNED_ENTRIES_MAX, _REPLACED_CONSUMERS_MAX = 4_000_000, 5
 _SCANS = (_Step.KIND_READ_HISTORY, _Step.KIND_DELETE_CONSUMER, _Step.KIND_RELEASE)
 _REFRESH_S = 0.25
-_REWRITES = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM, _Step.KIND_READ_HISTORY, _Step.KIND_NACK)
 _CURSOR_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
 
 
@@ -171,7 +170,7 @@ def entries_max(step: pb.GroupStep, queues: int) -> int:
         return READ_ENTRIES_MAX
     if step.kind == _Step.KIND_ACK_DELETE:
         return deleted_at_once(queues)
-    return STEP_ENTRIES_MAX // 2 if step.kind in _REWRITES else STEP_ENTRIES_MAX
+    return STEP_ENTRIES_MAX
 
 
 def _sets_last_id(step: pb.GroupStep) -> bool:
