@@ -47,7 +47,8 @@ def peer_method(name: str, request: type[M], response: type[N]) -> PeerMethod[M,
 class PeerCalls:
     """Makes and serves the unary peer calls of one node."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, node_id: int, transport: Transport) -> None:
+        self._node_id = node_id
         self._transport = transport
         self._served: dict[str, tuple[PeerMethod[Any, Any], Callable[[Any], Awaitable[Any]]]] = {}
 
@@ -80,6 +81,24 @@ class PeerCalls:
             return method.decode_response(answer)
         except (ValueError, DecodeError) as error:
             raise PeerError("CORRUPT", f"no answer to {method.name}: {error}") from error
+
+    async def ask_member(
+        self, node_id: int, method: PeerMethod[Q, R], request: Q, timeout_s: float
+    ) -> R:
+        """Works like `ask`, but also accepts this node, which answers without a timeout."""
+        if node_id != self._node_id:
+            return await self.ask(node_id, method, request, timeout_s=timeout_s)
+        function: Callable[[Q], Awaitable[R]] = self._served[method.name][1]
+        return await function(request)
+
+    async def try_ask(
+        self, node_id: int, method: PeerMethod[Q, R], request: Q, timeout_s: float
+    ) -> R | None:
+        """Works like `ask_member`, but returns None instead of raising PeerError."""
+        try:
+            return await self.ask_member(node_id, method, request, timeout_s)
+        except PeerError:
+            return None
 
     async def answer(self, name: str, request: bytes) -> bytes:
         """Dispatches a request from another node. Raises PeerError."""

@@ -88,7 +88,7 @@ class Host:
         self.node_id = node_id
         self.engine = engine
         self.transport = transport
-        self.calls = PeerCalls(transport)
+        self.calls = PeerCalls(node_id, transport)
         self.clock = clock
         self.running_clock = RunningClock(clock, tick_ms=options.tick_ms)
         self.time = ClusterTime(clock, grace_ms=options.clock_jump_grace_ms)

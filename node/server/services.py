@@ -258,7 +258,7 @@ class Services:
             spill_files=spill_files,
             dead_letters=self._dead_letters,
         )
-        refused = RefusedCopies(cluster, router.catalog, counters)
+        refused = RefusedCopies(cluster, counters)
         self._routing: RoutingCore = RoutingCore(
             cluster,
             router,
@@ -303,9 +303,7 @@ class Services:
         if admission.is_enabled:
             self._tasks.start(self._logins.review(), name="logins")
             self._tasks.start(admission.review_tickets(), name="revocation")
-            limits = SharedLimits(
-                cluster, admission.catalog, admission.quotas, authenticator.failed_logins
-            )
+            limits = SharedLimits(cluster, admission.quotas, authenticator.failed_logins)
             self._tasks.start(limits.follow_workers(), name="workers of this node")
             self._tasks.start(limits.report(), name="shared limits")
         self._usage = NamespaceUsage(cluster, self._router)

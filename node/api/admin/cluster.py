@@ -1,26 +1,26 @@
-"""AdminService.GetCluster: the cluster as the controller's leader sees it, asked through any node.
+"""Implements GetCluster, which shows the cluster as the controller's leader sees it.
 
-The catalog is everywhere, but who is silent, and whose clock is off, is for one node to say: else
-the answer would depend on which node a client happens to ask. Disk room only each node knows
-itself, so the one that answers asks them all, and waits for none of them long.
+One node judges liveness and clock skew, so that the answer does not depend on which node a client
+asks. It briefly asks every node for the facts that only that node knows, such as its disk space.
 """
 
 from __future__ import annotations
 
-import asyncio
+from collections import Counter
 from collections.abc import Mapping
 from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from cluster.worker_names import name_workers
 from node.api.admin.set_aside import AdminSetAside, may_see
 from node.api.admin.worker_totals import node_info
 from node.base.records import ingest
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.fan_out import ask_all
+from node.base.rpc.fan_out import ask_each
+from node.base.work.runners import PacedItems
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.objects.endpoints import endpoints_of
 from node.store.metadata.partition_router import PartitionRouter
@@ -40,7 +40,7 @@ _GROUPS_AT_ONCE = 1_000  # looked at before the loop gets its turn
 
 
 class AdminCluster:
-    """`limits`: all that are told, by name."""
+    """`limits` are the limits that GetCluster reports, by name."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class AdminCluster:
         self._limits = limits
         self.set_aside = AdminSetAside(cluster, disk, seen=self.seen)
         cluster.calls.serve(_SEEN, lambda _: self._view())
-        cluster.calls.serve(_DISK, lambda _: self._myself())
+        cluster.calls.serve(_DISK, lambda _: self._own_report())
 
     async def get_cluster(self, request: pb.GetClusterRequest, call: Call) -> pb.GetClusterResponse:
         deadline = Deadline.of(call)
@@ -73,43 +73,26 @@ class AdminCluster:
         return response
 
     async def seen(self, deadline: Deadline) -> pb.GetClusterResponse:
-        """By the controller's leader, or without `controller` by this node if that does not
-        answer."""
-        known = self._router.leadership(CONTROLLER_GROUP_ID)
-        if known is not None and known[0] == self._cluster.node_id:
-            return await self._view()
-        told = await self._ask(known[0], deadline) if known is not None else None
-        if told is not None:
-            return told
+        """Returns the leader's view, or else this node's view without `controller`."""
+        if (known := self._router.leadership(CONTROLLER_GROUP_ID)) is not None:
+            timeout_s = min(_CLUSTER_TIMEOUT_S, deadline.left_s() / 2)
+            if view := await self._cluster.calls.try_ask(known[0], _SEEN, Empty(), timeout_s):
+                return view
         view = await self._view()
         view.ClearField("controller")
         return view
 
-    async def _ask(self, node_id: int, deadline: Deadline) -> pb.GetClusterResponse | None:
-        """What the controller's leader sees; None if it does not answer."""
-        timeout_s = min(_CLUSTER_TIMEOUT_S, deadline.left_s() / 2)
-        try:
-            return await self._cluster.calls.ask(node_id, _SEEN, Empty(), timeout_s=timeout_s)
-        except PeerError:
-            return None
-
-    # --- what there is ---------------------------------------------------------------------------
-
     async def _view(self) -> pb.GetClusterResponse:
         catalog = self._access.catalog
         members = catalog.members()
-        rooms = await ask_all(members, self._room)
-        told = {
-            member.node_id: room.under_replicated_partitions
-            for member, room in zip(members, rooms, strict=True)
-            if isinstance(room, pb.NodeInfo) and room.HasField("under_replicated_partitions")
+        reports = list(zip(members, await ask_each(members, self._report_of), strict=True))
+        reported = {
+            member.node_id: report.under_replicated_partitions
+            for member, report in reports
+            if report.HasField("under_replicated_partitions")
         }
-        leader_counts, counts = await self._count(told)
-        workers = [
-            self._node(member, room, leader_counts.get(member.node_id, 0))
-            for member, room in zip(members, rooms, strict=True)
-            if isinstance(room, pb.NodeInfo)
-        ]
+        leaders, counts = await self._count(reported)
+        workers = [self._node(one, report, leaders[one.node_id]) for one, report in reports]
         return pb.GetClusterResponse(
             cluster_id=shown(catalog.cluster_id),
             controller=self._router.leader(CONTROLLER_GROUP_ID),
@@ -123,7 +106,7 @@ class AdminCluster:
             machine_version=catalog.counters.machine_version,
         )
 
-    def _node(self, member: Member, room: pb.NodeInfo, leader_count: int) -> pb.NodeInfo:
+    def _node(self, member: Member, report: pb.NodeInfo, leader_count: int) -> pb.NodeInfo:
         node_id = member.node_id
         info = pb.NodeInfo(
             node_id=node_id,
@@ -146,7 +129,7 @@ class AdminCluster:
             info.has_empty_successor = not occupant.has_cluster
             if occupant.has_cluster:
                 info.foreign_cluster_id = occupant.shown_cluster_id
-        info.MergeFrom(room)
+        info.MergeFrom(report)
         return info
 
     def _state(self, member: Member) -> pb.NodeState:
@@ -162,38 +145,27 @@ class AdminCluster:
             return pb.NODE_STATE_JOINING
         return pb.NODE_STATE_ACTIVE
 
-    async def _room(self, member: Member) -> pb.NodeInfo:
-        """What only it knows; nothing for a node that does not answer."""
-        if member.node_id == self._cluster.node_id:
-            return await self._myself()
+    async def _report_of(self, member: Member) -> pb.NodeInfo:
+        """Returns the fields that only the member knows, or none if it does not answer."""
         if not self._cluster.is_alive(member.node_id):
             return pb.NodeInfo()
-        try:
-            return await self._cluster.calls.ask(
-                member.node_id, _DISK, Empty(), timeout_s=_NODE_TIMEOUT_S
-            )
-        except PeerError:
-            return pb.NodeInfo()
+        report = await self._cluster.calls.try_ask(member.node_id, _DISK, Empty(), _NODE_TIMEOUT_S)
+        return report or pb.NodeInfo()
 
-    async def _myself(self) -> pb.NodeInfo:
-        room, short, missing, salvaged = self._disk, 0, set[int](), 0
-        for number, group in enumerate(self._cluster.groups(), start=1):
-            if number % _GROUPS_AT_ONCE == 0:
-                await asyncio.sleep(0)
+    async def _own_report(self) -> pb.NodeInfo:
+        catalog = self._access.catalog
+        short, missing, salvaged = 0, set[int](), 0
+        async for group in PacedItems(self._cluster.groups(), _GROUPS_AT_ONCE):
             salvaged += group.is_salvaged
-            row = self._access.catalog.group(group.group_id) if group.is_leader else None
-            topic = self._access.catalog.topic(row.owner) if row is not None else None
-            if topic is not None and (
-                self._cluster.replicas_at_work(group) < topic.replication_factor
-            ):
+            row = catalog.group(group.group_id) if group.is_leader else None
+            topic = catalog.topic(row.owner) if row is not None else None
+            if topic and self._cluster.replicas_at_work(group) < topic.replication_factor:
                 short += 1
-                missing.update(
-                    map(self._access.catalog.machine_of, self._cluster.out_of_sync(group))
-                )
+                missing.update(map(catalog.machine_of, self._cluster.out_of_sync(group)))
         return pb.NodeInfo(
-            disk_free_bytes=room.free_bytes,
-            disk_total_bytes=room.total_bytes,
-            disk_full=room.full,
+            disk_free_bytes=self._disk.free_bytes,
+            disk_total_bytes=self._disk.total_bytes,
+            disk_full=self._disk.full,
             under_replicated_partitions=short,
             out_of_sync_node_ids=sorted(missing),
             lists_no_peers=self._cluster.lists_no_peers,
@@ -202,16 +174,14 @@ class AdminCluster:
             set_aside=self.set_aside.local(),
         )
 
-    async def _count(self, told: Mapping[int, int]) -> tuple[dict[int, int], pb.ClusterCounts]:
-        """Leaders by node, and the totals. `told`: how many of the partitions that a node leads
-        lack a replica. Where the leader did not say, it is known of dead nodes only."""
+    async def _count(self, reported: Mapping[int, int]) -> tuple[Counter[int], pb.ClusterCounts]:
+        """Returns the number of leaders by node, and the totals. `reported` has each leader's own
+        count of under-replicated partitions. For other leaders, only dead replicas are noticed."""
         catalog = self._access.catalog
         alive = {m.node_id: self._cluster.is_alive(m.node_id) for m in catalog.members()}
-        leaders: dict[int, int] = {}
-        leaderless, under_replicated = 0, sum(told.values())
-        for number, group in enumerate(catalog.groups(), start=1):
-            if number % _GROUPS_AT_ONCE == 0:
-                await asyncio.sleep(0)
+        leaders = Counter[int]()
+        leaderless, under_replicated = 0, sum(reported.values())
+        async for group in PacedItems(catalog.groups(), _GROUPS_AT_ONCE):
             topic = catalog.topic(group.owner)
             if topic is None:
                 continue  # the controller's, or deleted meanwhile
@@ -219,8 +189,8 @@ class AdminCluster:
             if known is None:
                 leaderless += 1
             else:
-                leaders[known[0]] = leaders.get(known[0], 0) + 1
-                if known[0] in told:
+                leaders[known[0]] += 1
+                if known[0] in reported:
                     continue
             live = sum(alive.get(group.node_of(voter), False) for voter in group.observed.voters)
             under_replicated += live < topic.replication_factor
@@ -234,7 +204,7 @@ class AdminCluster:
 
 
 def _features() -> list[pb.FeatureInfo]:
-    """By bit. What no node supports yet has level 0."""
+    """Lists the features in the order of their bits. An unsupported one has level 0."""
     levels = {
         name: level for level, added in enumerate(ingest.FEATURE_LEVELS, start=1) for name in added
     }

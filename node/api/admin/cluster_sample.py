@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from node.api.admin.dead_letter_census import DeadLetterCensus
+from node.base.work.runners import PacedItems
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import queue_settings
@@ -63,10 +64,10 @@ async def merge_samples(
         census.classify(one)
     await asyncio.sleep(0)
     targets = {one.name for one in merged.topics if one.is_dead_letter_topic}
-    for number, subscription in enumerate(merged.subscriptions if targets else (), start=1):
+    async for subscription in PacedItems(
+        merged.subscriptions if targets else (), (10 * ITEMS_PER_TURN)
+    ):
         subscription.is_dead_letter_queue = subscription.topic in targets
-        if number % (10 * ITEMS_PER_TURN) == 0:
-            await asyncio.sleep(0)
     await asyncio.sleep(0)
     merged.topics.sort(key=_topic_rank)
     await asyncio.sleep(0)
@@ -80,21 +81,17 @@ async def totals_of(
 ) -> pb.StatisticsTotals:
     """Adds up the given entries."""
     totals = pb.StatisticsTotals(topics=len(topics), subscriptions=len(subscriptions))
-    for number, topic in enumerate(topics, start=1):
+    async for topic in PacedItems(topics, ITEMS_PER_TURN):
         totals.partitions += topic.partitions
         totals.unreported_partitions += topic.partitions - topic.reported_partitions
         totals.leaderless_partitions += topic.leaderless_partitions
         totals.under_replicated_partitions += topic.under_replicated_partitions
         totals.stored_bytes += topic.stored_bytes
         totals.dead_letter_records += topic.dead_letter_records * topic.is_dead_letter_topic
-        if number % ITEMS_PER_TURN == 0:
-            await asyncio.sleep(0)
-    for number, subscription in enumerate(subscriptions, start=1):
+    async for subscription in PacedItems(subscriptions, ITEMS_PER_TURN):
         totals.backlog_records += subscription.backlog_records
         totals.leased_records += subscription.leased_records
         totals.failing_records += subscription.failing_records
-        if number % ITEMS_PER_TURN == 0:
-            await asyncio.sleep(0)
     return totals
 
 

@@ -7,7 +7,6 @@ subscription, and the members that read those topics.
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_right
 
 from node.api.admin.statistics import AdminStatistics
@@ -15,6 +14,7 @@ from node.base.rpc import paging
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
+from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.model import GroupState
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
@@ -44,9 +44,7 @@ class AdminConsumerGroups:
         await self._access.fresh(Deadline(FRESH_S))
         keys, wanted = stored_keys(self._access.catalog), request.name_contains.lower()
         response = pb.ListConsumerGroupsResponse()
-        for number, key in enumerate(keys[bisect_right(keys, after or "") :], start=1):
-            if number % _GROUPS_PER_TURN == 0:
-                await asyncio.sleep(0)
+        async for key in PacedItems(keys[bisect_right(keys, after or "") :], _GROUPS_PER_TURN):
             # Most names follow from their keys, which saves decoding the records that differ.
             if wanted and wanted not in (unescape(key) or wanted).lower():
                 continue

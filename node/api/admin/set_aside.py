@@ -59,11 +59,9 @@ class AdminSetAside:
             raise RequestRefused("OPERATION_CONFLICT", text)
         try:
             for aside in node.set_aside:
-                if aside.member_id == self._cluster.node_id:
-                    await self._delete_here(aside)
-                else:
-                    calls, timeout_s = self._cluster.calls, deadline.left_s()
-                    await calls.ask(aside.member_id, _DELETE, aside, timeout_s=timeout_s)
+                await self._cluster.calls.ask_member(
+                    aside.member_id, _DELETE, aside, deadline.left_s()
+                )
                 aside.ClearField("findings")
         except PeerError as error:
             text = f"node {node.node_id} has not finished the deletion: {error}"

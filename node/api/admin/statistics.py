@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Container, Sequence
-from dataclasses import dataclass, fields
-from typing import TypeVar
+from dataclasses import fields
+from typing import NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -23,6 +23,7 @@ from node.base.counters import Histogram, NodeCounters
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.rpc.fan_out import ask_each
+from node.base.work.runners import PacedItems
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.workers import by_node
 from node.store.storage.disk_watch import DiskRoom
@@ -46,8 +47,7 @@ _SAMPLE = peer_method("statistics.sample", Empty, own.LeaderSample)
 _COUNTER_NAMES = [field.name for field in fields(NodeCounters) if "meaning" in field.metadata]
 
 
-@dataclass(frozen=True, slots=True)
-class _Cached:
+class TimedSample(NamedTuple):
     """Holds a sample, the loop time at which it was begun, and the cluster's shape then."""
 
     sample: ClusterSample
@@ -75,14 +75,14 @@ class AdminStatistics:
     ) -> None:
         self._cluster = cluster
         self._router = router
-        self._counters = counters
+        self.counters = counters
         self._disk = disk
         self._tasks = tasks
         self._clock = cluster.platform.clock
         self._started_at_ms = self._clock.wall_ms()
         self._started_monotonic_ms = self._clock.monotonic_ms()
         self._counted_changes = 0
-        self._cached: _Cached | None = None
+        self._cached: TimedSample | None = None
         self._renewal: asyncio.Task[None] | None = None
         cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
         cluster.calls.serve(_SAMPLE, lambda _: LeaderSampler(cluster, router).take())
@@ -98,7 +98,7 @@ class AdminStatistics:
         node_ids = sorted(member.node_id for member in self._router.catalog.members())
         answers = await ask_each(node_ids, self._counters_of)
         answered = [one.node_id for one in answers if isinstance(one, pb.NodeStatistics)]
-        cached = await self._sample(answered, deadline)
+        cached = await self.sample(answered, deadline)
         sample = cached.sample
         topics, subscriptions, totals = sample.topics, sample.subscriptions, sample.totals
         if names or not call.may_list(None):
@@ -144,40 +144,24 @@ class AdminStatistics:
         """Returns the sampled subscriptions of these names in all topics, whatever the caller's
         rights."""
         node_ids = sorted(member.node_id for member in self._router.catalog.members())
-        cached = await self._sample(list(filter(self._is_up, node_ids)), Deadline.of(call))
+        cached = await self.sample(
+            list(filter(self._cluster.is_alive, node_ids)), Deadline.of(call)
+        )
         return await _kept(cached.sample.subscriptions, lambda one: one.name in names)
 
-    async def sample(
-        self, node_ids: Sequence[int], deadline: Deadline
-    ) -> tuple[ClusterSample, float]:
-        """Returns the shared sample, and the loop time at which it was begun."""
-        cached = await self._sample(node_ids, deadline)
-        return cached.sample, cached.taken_at
-
-    def _is_up(self, node_id: int) -> bool:
-        return node_id == self._cluster.node_id or self._cluster.is_alive(node_id)
-
     async def _counters_of(self, node_id: int) -> pb.NodeStatistics | pb.UnreachableNode:
-        if node_id == self._cluster.node_id:
-            return await self.own_counters()
         if not self._cluster.is_alive(node_id):
             message = f"silent for {self._cluster.silence_ms(node_id) / 1000:.0f} s"
             return pb.UnreachableNode(node_id=node_id, message=message)
         try:
-            return await self._cluster.calls.ask(
-                node_id, _COUNTERS, Empty(), timeout_s=NODE_TIMEOUT_S
-            )
+            return await self._cluster.calls.ask_member(node_id, _COUNTERS, Empty(), NODE_TIMEOUT_S)
         except PeerError as error:
             is_older = error.code == "UNIMPLEMENTED"
             message = "runs an older version without statistics" if is_older else str(error)
             return pb.UnreachableNode(node_id=node_id, message=message)
 
-    @property
-    def partition_changes(self) -> int:
-        return self._counters.partition_changes
-
     async def own_counters(self) -> pb.NodeStatistics:
-        counters = self._counters
+        counters = self.counters
         if (changes := counters.partition_changes) != self._counted_changes:
             for number, local in enumerate(self._router.consumed(), start=1):
                 local.store.count_deliveries()
@@ -207,7 +191,7 @@ class AdminStatistics:
             ],
         )
 
-    async def _sample(self, node_ids: Sequence[int], deadline: Deadline) -> _Cached:
+    async def sample(self, node_ids: Sequence[int], deadline: Deadline) -> TimedSample:
         """Returns a valid sample, or the previous one if its renewal takes long."""
         catalog = self._router.catalog
         shape = (
@@ -232,27 +216,18 @@ class AdminStatistics:
         taken_at = asyncio.get_running_loop().time()
         try:
             samples = await ask_each(node_ids, self._sample_of)
-            self._cached = _Cached(await merge_samples(self._router, samples), taken_at, shape)
+            self._cached = TimedSample(await merge_samples(self._router, samples), taken_at, shape)
         except Exception:  # A failed task would stop the node, which statistics must never do.
             logger.exception("sampling the partitions for GetStatistics failed")
 
     async def _sample_of(self, node_id: int) -> own.LeaderSample:
-        if node_id == self._cluster.node_id:
-            return await LeaderSampler(self._cluster, self._router).take()
-        try:
-            return await self._cluster.calls.ask(
-                node_id, _SAMPLE, Empty(), timeout_s=_SAMPLE_TIMEOUT_S
-            )
-        except PeerError:
-            return own.LeaderSample()  # Its partitions are missing from `reported_partitions`.
+        """The partitions of a node that does not answer are missing from `reported_partitions`."""
+        sample = await self._cluster.calls.try_ask(node_id, _SAMPLE, Empty(), _SAMPLE_TIMEOUT_S)
+        return sample or own.LeaderSample()
 
 
 async def _kept(items: Sequence[T], is_kept: Callable[[T], bool]) -> list[T]:
-    kept: list[T] = []
-    for first in range(0, len(items), ITEMS_PER_TURN):
-        kept += filter(is_kept, items[first : first + ITEMS_PER_TURN])
-        await asyncio.sleep(0)
-    return kept
+    return [item async for item in PacedItems(items, ITEMS_PER_TURN) if is_kept(item)]
 
 
 def _histogram(histogram: Histogram) -> pb.LatencyHistogram:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 from cluster.interfaces import StorageError
 from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
@@ -68,10 +67,9 @@ class NamespaceUsage:
         if node_id == self._cluster.node_id:
             self._shares[node_id] = await self._measure()
         elif self._cluster.is_alive(node_id):
-            with suppress(PeerError):
-                self._shares[node_id] = await self._cluster.calls.ask(
-                    node_id, _SHARES, Empty(), timeout_s=MEASURE_EVERY_S
-                )
+            shares = await self._cluster.calls.try_ask(node_id, _SHARES, Empty(), MEASURE_EVERY_S)
+            if shares is not None:
+                self._shares[node_id] = shares
 
     async def _measure(self) -> NamespaceShares:
         shares, seen = NamespaceShares(), 0

@@ -13,19 +13,18 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 from weakref import WeakValueDictionary
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, PeerError, peer_method
-from cluster.controller.catalog import Catalog
+from cluster.api import Cluster, PeerMethod, peer_method
 from node.api.auth.failed_logins import FailedLogins
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.base.rpc.fan_out import ask_each
 from node.v1 import security_pb2 as pb
+from quorumq.channel import Q, R
 
 REPORT_EVERY_S = 0.05
 _TIMEOUT_S = 0.5
@@ -40,14 +39,9 @@ class SharedLimits:
     nothing. A worker that does not answer is taken to have crashed, and to hold nothing."""
 
     def __init__(
-        self,
-        cluster: Cluster,
-        catalog: Catalog,
-        quotas: PrincipalQuotas,
-        failed_logins: Sequence[FailedLogins],
+        self, cluster: Cluster, quotas: PrincipalQuotas, failed_logins: Sequence[FailedLogins]
     ) -> None:
         self._cluster = cluster
-        self._catalog = catalog
         self._quotas = quotas
         self._failed_logins = failed_logins
         self._siblings: list[int] = []
@@ -62,7 +56,7 @@ class SharedLimits:
 
     async def follow_workers(self) -> NoReturn:
         """Turns sharing on while the catalog lists other workers of this node."""
-        catalog, own_id = self._catalog, self._cluster.node_id
+        catalog, own_id = self._cluster.catalog, self._cluster.node_id
         while True:
             workers = catalog.workers_of(catalog.machine_of(own_id))
             self._siblings = [one.node_id for one in workers if one.node_id != own_id]
@@ -73,8 +67,11 @@ class SharedLimits:
                 logins.on_failure = partial(self._note_failure, kind) if is_shared else None
             await self._cluster.controller.shows(catalog.version + 1)
 
-    def _reachable(self) -> list[int]:
-        return list(filter(self._cluster.is_alive, self._siblings))
+    async def _ask_siblings(self, method: PeerMethod[Q, R], request: Q) -> list[R]:
+        """Returns the answers of the other workers that answer in time."""
+        calls, alive = self._cluster.calls, list(filter(self._cluster.is_alive, self._siblings))
+        answers = await ask_each(alive, lambda one: calls.try_ask(one, method, request, _TIMEOUT_S))
+        return [answer for answer in answers if answer is not None]
 
     # --- rates -----------------------------------------------------------------------------------
 
@@ -88,7 +85,7 @@ class SharedLimits:
                 usage.charges.add(principal=principal, traffic=traffic, bytes=size)
             self._charges.clear()
             self._failures.clear()
-            await ask_each(self._reachable(), partial(self._send, usage))
+            await self._ask_siblings(_USAGE, usage)
             await asyncio.sleep(REPORT_EVERY_S)
 
     def _note_charge(self, principal: str, traffic: Traffic, size: int) -> None:
@@ -100,10 +97,6 @@ class SharedLimits:
             name = user.encode(errors="replace")
             self._failures.append(pb.WorkerUsage.Failure(kind=kind, host=host, user=name))
             self._has_news.set()
-
-    async def _send(self, usage: pb.WorkerUsage, member_id: int) -> None:
-        with suppress(PeerError):
-            await self._cluster.calls.ask(member_id, _USAGE, usage, timeout_s=_TIMEOUT_S)
 
     async def _take_usage(self, usage: pb.WorkerUsage) -> Empty:
         for charge in usage.charges:
@@ -129,7 +122,7 @@ class SharedLimits:
                     request = pb.ConnectionSlotsRequest(
                         principal=principal, frees_spare=frees_spare
                     )
-                    held = await ask_each(self._reachable(), partial(self._slots_of, request))
+                    held = [slots.held for slots in await self._ask_siblings(_SLOTS, request)]
                     if sum(held) + self._held(principal) <= limit:
                         self._quotas.spare_slots[principal] += 1
                         return
@@ -140,13 +133,6 @@ class SharedLimits:
     def _held(self, principal: str) -> int:
         used, spare = self._quotas.connection_count(principal), self._quotas.spare_slots[principal]
         return used + spare + (principal in self._claiming)
-
-    async def _slots_of(self, request: pb.ConnectionSlotsRequest, member_id: int) -> int:
-        try:
-            slots = await self._cluster.calls.ask(member_id, _SLOTS, request, timeout_s=_TIMEOUT_S)
-        except PeerError:
-            return 0
-        return slots.held
 
     async def _count_slots(self, request: pb.ConnectionSlotsRequest) -> pb.ConnectionSlots:
         if request.frees_spare:

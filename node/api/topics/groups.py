@@ -6,7 +6,6 @@ group uses. `node.api.access.group_rights` decides which of those topics count.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -25,6 +24,7 @@ from node.api.access.rules import denied, missing_right
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.commits import Enlist, Failure, Failures
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
 from node.delivery.kafka_groups.hosted import HostedGroup
@@ -178,12 +178,10 @@ class GroupApi:
                 await self._coordinator.locator.find()
                 return []
             found = []
-            for number, key in enumerate(stored_keys(self._admission.catalog), 1):
+            async for key in PacedItems(stored_keys(self._admission.catalog), _GROUPS_PER_TURN):
                 with suppress(GroupRefused), term.open(key) as group:
                     if group.exists and may_use(Action.DESCRIBE, group, context):
                         found.append(replace(group.machine.describe(group.name), members=()))
-                if number % _GROUPS_PER_TURN == 0:
-                    await asyncio.sleep(0)
             if not term.is_current:
                 raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
             return found

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
 
 from cluster.controller.model import REPLICATION_FACTOR_MAX
@@ -13,6 +12,7 @@ from node.api.context import RequestContext
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.topic_settings import with_defaults
 from node.store.metadata.topology import PartitionMove, PartitionPlace, Topology
@@ -80,12 +80,10 @@ class TopologyApi:
         with AS_REFUSALS, await self._admission.admit("GetMetadata", context):
             is_fresh = not names or await self._topology.catch_up(Deadline(within_s))
             found = {}
-            for count, name in enumerate(names, 1):
+            async for name in PacedItems(names, _NAMES_PER_TURN):
                 found[name] = self._find(
                     name, context, is_fresh=is_fresh, is_for_sending=is_for_sending
                 )
-                if count % _NAMES_PER_TURN == 0:
-                    await asyncio.sleep(0)
             return found
 
     def _find(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import TypeVar
 
 from node.base.work.budget import WorkBudget
@@ -140,3 +140,18 @@ class WorkPace:
         if self._spent_us >= _PACE_US:
             self._spent_us = 0
             await asyncio.sleep(self._pause_s)
+
+
+class PacedItems(AsyncIterator[T]):
+    """Iterates over items of similar cost, and yields to the event loop once per `per_turn`."""
+
+    def __init__(self, items: Iterable[T], per_turn: int) -> None:
+        self._numbered = enumerate(items, start=1)
+        self._per_turn = per_turn
+
+    async def __anext__(self) -> T:
+        for number, item in self._numbered:
+            if number % self._per_turn == 0:
+                await asyncio.sleep(0)
+            return item
+        raise StopAsyncIteration

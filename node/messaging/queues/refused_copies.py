@@ -9,15 +9,13 @@ import asyncio
 import logging
 import math
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.store.metadata.catalog import TopicCatalog
 from node.v1 import routing_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 
@@ -43,9 +41,8 @@ class _RefusalTally:
 class RefusedCopies:
     """Knows a queue by its `storage_id`, so that a later queue of the same name starts at zero."""
 
-    def __init__(self, cluster: Cluster, catalog: TopicCatalog, counters: NodeCounters) -> None:
+    def __init__(self, cluster: Cluster, counters: NodeCounters) -> None:
         self._cluster = cluster
-        self._catalog = catalog
         self._counters = counters
         self._tallies: dict[str, _RefusalTally] = {}  # in the order of their last refusals
         self._quiet_until = -math.inf
@@ -74,14 +71,13 @@ class RefusedCopies:
         answers = [await self._serve(request)]
 
         async def ask(node_id: int) -> None:
-            if storage_ids and node_id != cluster.node_id and cluster.is_alive(node_id):
-                with suppress(PeerError):
-                    answer = await cluster.calls.ask(
-                        node_id, _REFUSED, request, timeout_s=timeout_s
-                    )
-                    answers.append(answer)
+            if answer := await cluster.calls.try_ask(node_id, _REFUSED, request, timeout_s):
+                answers.append(answer)
 
-        await ask_all([member.node_id for member in self._catalog.members()], ask)
+        others = [
+            one.node_id for one in cluster.catalog.members() if one.node_id != cluster.node_id
+        ]
+        await ask_all(list(filter(cluster.is_alive, others)) if storage_ids else [], ask)
         sums: dict[str, QueueInfo] = {}
         for answer in answers:
             for storage_id, part in answer.queues.items():

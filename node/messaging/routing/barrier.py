@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn, TypeVar
@@ -98,7 +97,7 @@ class TopologyBarrier:
         # After this time, every lease is younger than the change, whether or not a leader answers.
         with suppress(TimeoutError):
             async with asyncio.timeout(_OUTSTANDING_S):
-                ask = partial(self._ask_leader, _SPREAD, self._await_holders, Empty(), LEASE_S)
+                ask = partial(self._ask_leader, _SPREAD, Empty(), LEASE_S)
                 version = (await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)).version
         self._spread_version = max(self._spread_version, version)
 
@@ -114,18 +113,14 @@ class TopologyBarrier:
 
     async def _take_lease(self) -> None:
         asked_at, request = self._now(), RoutingLeaseRequest(node_id=self._cluster.node_id)
-        await self._shows(await self._ask_leader(_LEASE, self._grant, request, _ATTEMPT_S))
+        await self._shows(await self._ask_leader(_LEASE, request, _ATTEMPT_S))
         self._valid_until = asked_at + LEASE_S
 
-    async def _ask_leader(
-        self, method: PeerMethod[Q, R], here: Callable[[Q], Awaitable[R]], request: Q, wait_s: float
-    ) -> R:
+    async def _ask_leader(self, method: PeerMethod[Q, R], request: Q, wait_s: float) -> R:
         leadership = self._cluster.leader_of(CONTROLLER_GROUP_ID)
         if leadership is None:
             raise PeerError("NO_LEADER", "the controller has no leader")
-        if leadership[0] == self._cluster.node_id:
-            return await here(request)
-        return await self._cluster.calls.ask(leadership[0], method, request, timeout_s=wait_s)
+        return await self._cluster.calls.ask_member(leadership[0], method, request, wait_s)
 
     async def _shows(self, wanted: TopologyVersion) -> Empty:
         try:

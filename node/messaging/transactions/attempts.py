@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from google.protobuf.wrappers_pb2 import BoolValue, UInt64Value
 
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 
 _IS_RUNNING = peer_method("transaction.is_running", UInt64Value, BoolValue)
 _ANSWER_S = 3.0
@@ -31,15 +31,9 @@ class RunningAttempts:
 
     async def is_running(self, node_id: int, attempt: int) -> bool:
         """A node that does not answer counts as dead, which can only cause an abort."""
-        if node_id == self._cluster.node_id:
-            return attempt in self._attempts
-        try:
-            answer = await self._cluster.calls.ask(
-                node_id, _IS_RUNNING, UInt64Value(value=attempt), timeout_s=_ANSWER_S
-            )
-        except PeerError:
-            return False
-        return answer.value
+        request = UInt64Value(value=attempt)
+        answer = await self._cluster.calls.try_ask(node_id, _IS_RUNNING, request, _ANSWER_S)
+        return answer is not None and answer.value
 
     async def _serve(self, request: UInt64Value) -> BoolValue:
         return BoolValue(value=request.value in self._attempts)

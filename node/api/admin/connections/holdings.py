@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
@@ -12,6 +11,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.base.work.runners import PacedItems
 from node.delivery.consumer_stream import SessionRequest
 from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.subscriptions.consumer_views import ConsumerViews
@@ -45,14 +45,14 @@ class Holdings:
         """
         places: dict[_Place, list[PulledLease]] = {}
         streams: dict[str, dict[OpenStream, int]] = {}  # by subscription id
-        for number, client in enumerate((one for one in clients if one.leases or one.streams), 1):
+        async for client in PacedItems(
+            (one for one in clients if one.leases or one.streams), _CONNECTIONS_PER_TURN
+        ):
             _group(client.leases or (), places)
             for one in client.streams:
                 if one.queue is not None and (one.held or one.counted_at != client.delivered):
                     subscription_id = one.request.subscription.subscription_id
                     streams.setdefault(subscription_id, {})[one] = client.delivered
-            if number % _CONNECTIONS_PER_TURN == 0:
-                await asyncio.sleep(0)
         deadline = Deadline(_COUNT_S)
         steps: list[Step] = [partial(self._count_streams, *it, deadline) for it in streams.items()]
         await self.run(

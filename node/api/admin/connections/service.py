@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from cluster.api import Cluster, PeerError, PeerMethod, peer_method
+from cluster.api import Cluster, PeerError, peer_method
 from cluster.worker_names import name_workers
 from node.api.admin.connections.activity import ClientActivity
 from node.api.admin.connections.filters import Selection
@@ -18,9 +18,6 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.workers import by_node, worker_of
 from node.v1 import connections_pb2 as own
 from quorumq.v1 import connections_pb2 as pb
-
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 REASON_BYTES_MAX = 200
 _ANSWER_S = 3.0
@@ -64,12 +61,8 @@ class AdminConnections:
         self, request: pb.DescribeConnectionRequest
     ) -> pb.DescribeConnectionResponse:
         node_id = self._node_of(request.connection_id)
-        try:
-            response = await self._ask(node_id, _DESCRIBE, self._local.describe, request, _ANSWER_S)
-        except PeerError as error:
-            raise _failure(
-                request.connection_id, self._catalog.machine_of(node_id), error, "NO_LEADER"
-            ) from error
+        with self._asking(node_id, request.connection_id, "NO_LEADER"):
+            response = await self._cluster.calls.ask_member(node_id, _DESCRIBE, request, _ANSWER_S)
         if not response.HasField("connection"):
             raise no_connection(request.connection_id)
         return response
@@ -86,12 +79,8 @@ class AdminConnections:
             raise bad_request("connection_id", "names the connection on which this request arrived")
         why = f"closed by an operator: {reason}" if reason else "closed by an operator"
         eviction = own.ConnectionEviction(connection_id=connection_id, why=why, by=by)
-        try:
-            closed = await self._ask(node_id, _CLOSE, self._local.close, eviction, CLOSE_S + 3)
-        except PeerError as error:
-            raise _failure(
-                connection_id, self._catalog.machine_of(node_id), error, "OUTCOME_UNKNOWN"
-            ) from error
+        with self._asking(node_id, connection_id, "OUTCOME_UNKNOWN"):
+            closed = await self._cluster.calls.ask_member(node_id, _CLOSE, eviction, CLOSE_S + 3)
         if not closed.HasField("connection"):
             raise no_connection(connection_id)
         if closed.problem:
@@ -144,43 +133,37 @@ class AdminConnections:
     async def _page(
         self, node_id: int, query: own.ConnectionQuery
     ) -> own.ConnectionPage | pb.UnlistedNode:
-        if node_id != self._cluster.node_id and not self._cluster.is_alive(node_id):
+        if not self._cluster.is_alive(node_id):
             message = f"silent for {self._cluster.silence_ms(node_id) / 1000:.0f} s"
             return pb.UnlistedNode(node_id=node_id, message=message)
         try:
-            return await self._ask(node_id, _PAGE, self._local.page, query, _ANSWER_S)
+            return await self._cluster.calls.ask_member(node_id, _PAGE, query, _ANSWER_S)
         except PeerError as error:
             is_older = error.code == "UNIMPLEMENTED"
             message = _OLDER if is_older else name_workers(str(error))
             return pb.UnlistedNode(node_id=node_id, message=message, is_older=is_older)
 
-    async def _ask(
-        self,
-        node_id: int,
-        method: PeerMethod[Q, R],
-        serve: Callable[[Q], Awaitable[R]],
-        request: Q,
-        timeout_s: float,
-    ) -> R:
-        if node_id == self._cluster.node_id:
-            return await serve(request)
-        return await self._cluster.calls.ask(node_id, method, request, timeout_s=timeout_s)
+    @contextmanager
+    def _asking(self, node_id: int, connection_id: str, reason: str) -> Iterator[None]:
+        """Turns a failed call to the connection's node into a refusal."""
+        try:
+            yield
+        except PeerError as error:
+            if error.code == "UNIMPLEMENTED":  # Only a newer process can have issued the id.
+                raise no_connection(connection_id) from error
+            who = (
+                f"node {self._catalog.machine_of(node_id)}, which holds connection {connection_id}"
+            )
+            raise RequestRefused(reason, f"{who}, has not answered: {error}") from error
 
     def _node_of(self, connection_id: str) -> int:
         if (parsed := _ID.fullmatch(connection_id)) is None:
             text = f"{connection_id[:80]!r} is not a connection id such as 2-5f3a9c-17"
             raise bad_request("connection_id", text)
-        if all(member.node_id != int(parsed[1]) for member in self._catalog.members()):
+        if self._catalog.member(int(parsed[1])) is None:
             raise no_connection(connection_id)
         return int(parsed[1])
 
 
 def no_connection(connection_id: str) -> RequestRefused:
     return RequestRefused("SESSION_NOT_FOUND", f"there is no open connection {connection_id}")
-
-
-def _failure(connection_id: str, node_id: int, error: PeerError, reason: str) -> RequestRefused:
-    if error.code == "UNIMPLEMENTED":  # Only a newer process of that node can have issued the id.
-        return no_connection(connection_id)
-    text = f"node {node_id}, which holds connection {connection_id}, has not answered: {error}"
-    return RequestRefused(reason, text)

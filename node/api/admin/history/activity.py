@@ -35,7 +35,7 @@ class ActivityMeter:
         now = await self._statistics.own_counters()
         if request.slots[0] != self._slot:
             self._activity = _difference(now, self._reading)
-            self._activity.progress = self._statistics.partition_changes
+            self._activity.progress = self._statistics.counters.partition_changes
             self._slot, self._reading = request.slots[0], now
         return self._activity
 

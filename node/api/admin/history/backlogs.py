@@ -13,6 +13,7 @@ from node.api.admin.history.points import UNKNOWN
 from node.api.admin.statistics import AdminStatistics
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
 from node.store.metadata.catalog import TopicCatalog
 from node.v1 import monitoring_pb2 as own
 
@@ -58,7 +59,7 @@ class BacklogMeter:
     async def _renew(self, node_ids: Sequence[int], state: object) -> None:
         began_at = self._now()
         try:
-            sample, taken_at = await self._statistics.sample(node_ids, Deadline(_SAMPLE_WAIT_S))
+            sample, taken_at, _ = await self._statistics.sample(node_ids, Deadline(_SAMPLE_WAIT_S))
         except RequestRefused:
             self._point, self._covered = _unknown_point(), None
             return
@@ -78,9 +79,7 @@ class BacklogMeter:
     async def _add_subscriptions(self, point: own.HistoryPoint, sample: ClusterSample) -> None:
         """The sample lists those with failures first, and then by backlog."""
         room = points.SUBSCRIPTIONS_MAX
-        for number, one in enumerate(sample.subscriptions, start=1):
-            if number % ITEMS_PER_TURN == 0:
-                await asyncio.sleep(0)
+        async for one in PacedItems(sample.subscriptions, ITEMS_PER_TURN):
             if not (one.is_partial or one.backlog_records or one.leased_records):
                 continue
             if not room:
@@ -100,9 +99,7 @@ class BacklogMeter:
         before, seconds = self._appended, taken_at - self._appended_at
         self._appended, self._appended_at = {}, taken_at
         rates: dict[str, float] = {}
-        for number, one in enumerate(sample.topics, start=1):
-            if number % ITEMS_PER_TURN == 0:
-                await asyncio.sleep(0)
+        async for one in PacedItems(sample.topics, ITEMS_PER_TURN):
             if one.reported_partitions == one.partitions:
                 self._appended[one.name] = one.appended_records
             added = self._appended.get(one.name, -inf) - before.get(one.name, inf)

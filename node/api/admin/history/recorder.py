@@ -6,7 +6,8 @@ import asyncio
 import logging
 from typing import NoReturn
 
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
+from cluster.controller.model import Member
 from node.api.admin.history.activity import ActivityMeter, figures_of
 from node.api.admin.history.backlogs import BacklogMeter
 from node.api.admin.history.points import CLUSTER, COARSE, FINE, NODE, rolled_up
@@ -20,7 +21,7 @@ from node.v1 import monitoring_pb2 as own
 logger = logging.getLogger(__name__)
 
 _ACTIVITY = peer_method("history.activity", own.HistorySlots, own.MemberActivity)
-_ACTIVITY_TIMEOUT_S = 1.0
+_ANSWER_S = 1.0
 _STANDBY_S, _STANDBY_RANK_MAX = 3.0, 2
 _FINE_PER_COARSE = COARSE.step_ms // FINE.step_ms
 
@@ -42,10 +43,9 @@ class HistoryRecorder:
         self._catalog = router.catalog
         self._statistics = statistics
         self._store = store
-        self._activity = ActivityMeter(statistics)
         self._backlogs: BacklogMeter | None = None
         self._recorded_slot = 0
-        cluster.calls.serve(_ACTIVITY, self._activity.read)
+        cluster.calls.serve(_ACTIVITY, ActivityMeter(statistics).read)
 
     async def run(self) -> NoReturn:
         while True:
@@ -65,8 +65,13 @@ class HistoryRecorder:
 
     async def _record(self, slot: int) -> None:
         request = own.HistorySlots(step_ms=FINE.step_ms, slots=[slot])
-        node_ids = sorted(member.node_id for member in self._catalog.members())
-        answers = await ask_each(node_ids, lambda node_id: self._activity_of(node_id, request))
+
+        async def ask(member: Member) -> own.MemberActivity | None:
+            if not self._cluster.is_alive(member.node_id):
+                return None
+            return await self._cluster.calls.try_ask(member.node_id, _ACTIVITY, request, _ANSWER_S)
+
+        answers = await ask_each(self._catalog.members(), ask)
         members = [one for one in answers if one is not None]
         self._backlogs = self._backlogs or BacklogMeter(self._catalog, self._statistics)
         point = await self._backlogs.read(members)
@@ -90,17 +95,3 @@ class HistoryRecorder:
         slots = range(minute * _FINE_PER_COARSE, last + 1)
         found = (self._store.get(FINE, one) for one in slots)
         return [rolled_up([point for point in found if point is not None], minute)]
-
-    async def _activity_of(
-        self, node_id: int, request: own.HistorySlots
-    ) -> own.MemberActivity | None:
-        if node_id == self._cluster.node_id:
-            return await self._activity.read(request)
-        if not self._cluster.is_alive(node_id):
-            return None
-        try:
-            return await self._cluster.calls.ask(
-                node_id, _ACTIVITY, request, timeout_s=_ACTIVITY_TIMEOUT_S
-            )
-        except PeerError:
-            return None

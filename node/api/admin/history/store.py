@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 from cluster.interfaces import CorruptRow, StorageError
 from node.api.admin.history.points import COARSE, FINE, Tier
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
+from node.base.work.runners import PacedItems
 from node.store.storage import keys
 from node.v1 import monitoring_pb2 as own
 
@@ -36,19 +37,15 @@ class HistoryStore:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self._calls = cluster.calls
         self._engine = cluster.platform.engine
         cluster.calls.serve(_PUT, self._serve_put)
         cluster.calls.serve(_GET, self._serve_get)
 
     def keepers(self) -> list[int]:
         """Returns the first worker of each node that is up, in order."""
-        cluster = self._cluster
-        return sorted(
-            one.node_id
-            for one in cluster.catalog.members()
-            if not one.parent_id
-            and (one.node_id == cluster.node_id or cluster.is_alive(one.node_id))
-        )
+        machines = self._cluster.catalog.machines()
+        return [one.node_id for one in machines if self._cluster.is_alive(one.node_id)]
 
     def get(self, tier: Tier, slot: int) -> own.HistoryPoint | None:
         with suppress(CorruptRow):  # The point is fetched again, or the chart has a gap.
@@ -60,31 +57,19 @@ class HistoryStore:
     async def publish(self, points: Sequence[own.HistoryPoint]) -> None:
         self._put(points)
         request = own.HistoryPoints(points=points)
-
-        async def send(node_id: int) -> None:
-            with suppress(PeerError):
-                await self._cluster.calls.ask(node_id, _PUT, request, timeout_s=_PEER_TIMEOUT_S)
-
+        send = partial(self._calls.try_ask, method=_PUT, request=request, timeout_s=_PEER_TIMEOUT_S)
         await ask_all(self._others(), send)
 
     async def fetch(self, tier: Tier, slots: Sequence[int], deadline: Deadline) -> None:
         """Copies the points that this member lacks from other nodes, as far as time allows."""
-        missing: dict[int, None] = {}
-        for number, slot in enumerate(slots, start=1):
-            if self.get(tier, slot) is None:
-                missing[slot] = None
-            if number % _SLOTS_PER_TURN == 0:
-                await asyncio.sleep(0)
+        paced = PacedItems(slots, _SLOTS_PER_TURN)
+        missing = {slot: None async for slot in paced if self.get(tier, slot) is None}
         for node_id in self._others():
             after = -1
             while (wanted := [slot for slot in missing if slot > after]) and deadline.left_s():
                 request = own.HistorySlots(step_ms=tier.step_ms, slots=wanted)
                 timeout_s = min(_PEER_TIMEOUT_S, deadline.left_s())
-                try:
-                    page = await self._cluster.calls.ask(
-                        node_id, _GET, request, timeout_s=timeout_s
-                    )
-                except PeerError:
+                if (page := await self._calls.try_ask(node_id, _GET, request, timeout_s)) is None:
                     break
                 self._put(page.points)
                 for point in page.points:
@@ -113,13 +98,11 @@ class HistoryStore:
 
     async def _serve_get(self, request: own.HistorySlots) -> own.HistoryPoints:
         page, tier = own.HistoryPoints(), _TIERS.get(request.step_ms)
-        for number, slot in enumerate(request.slots, start=1):
+        async for slot in PacedItems(request.slots, _SLOTS_PER_TURN):
             if tier is None or len(page.points) == _PAGE_POINTS:
                 break
             if (point := self.get(tier, slot)) is not None:
                 page.points.append(point)
-            if number % _SLOTS_PER_TURN == 0:
-                await asyncio.sleep(0)
         return page
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 from node.api.admin.scans import PARTITIONS_PER_PAGE, ask_briefly
@@ -10,6 +9,7 @@ from node.api.admin.trace.operations import TraceOperations, unavailable
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
+from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.provenance import former_id, is_from
 from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.partition_router import full_name
@@ -264,7 +264,7 @@ class Tracer:
     async def _find_origin_of_deleted(self, trace: pb.RecordTrace, topic: Topic) -> None:
         """Finds the origin of a deleted dead letter in the notes of its redriven copy."""
         groups: dict[int, Topic] = {}
-        for number, row in enumerate(list(self._catalog.subscriptions()), start=1):
+        async for row in PacedItems(list(self._catalog.subscriptions()), _SUBSCRIPTIONS_PER_TURN):
             source = self._catalog.topic(row.topic)
             is_source = topic.name in self._targets.targets_of(row)
             if is_source and source is not None and self._call.may_list(source.name, row.name):
@@ -272,8 +272,6 @@ class Tracer:
                 if source.growths or not _dead_letter_topic(row):  # Keys chose the partitions.
                     feeding = source.group_ids
                 groups.update(dict.fromkeys(feeding, source))
-            if number % _SUBSCRIPTIONS_PER_TURN == 0:
-                await asyncio.sleep(0)
         request = own.LinkRequest(
             topic_id=topic.topic_id,
             former_topic_id=former_id(topic),

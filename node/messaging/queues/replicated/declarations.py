@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
@@ -10,6 +9,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.work.runners import PacedItems
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.topics import AdminTopics
 from node.messaging.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
@@ -72,12 +72,8 @@ class QueueDeclarations:
     async def list(self, namespace: str | None, call: Call) -> Sequence[NamedQueue]:
         """Returns the queues of a namespace, or of all for None, ordered by name."""
         await self._objects.refresh(Deadline.of(call))
-        queues = []
-        for number, key in enumerate(self.directory.keys_in(namespace), start=1):
-            if number % _QUEUES_PER_TURN == 0:
-                await asyncio.sleep(0)
-            if (queue := self.directory.get(key)) is not None:
-                queues.append(queue)
+        keys = PacedItems(self.directory.keys_in(namespace), _QUEUES_PER_TURN)
+        queues = [queue async for key in keys if (queue := self.directory.get(key))]
         return sorted(queues, key=lambda queue: queue.name)
 
     async def declare(self, key: str, name: str, spec: QueueSpec, call: Call) -> NamedQueue | None:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
 from cluster import features
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -47,8 +46,9 @@ class TransientInspector:
 
         async def ask(node_id: int) -> None:
             tokens = [target.token for target in targets if target.node_id == node_id]
-            with suppress(PeerError):
-                for held in (await self._ask(node_id, tokens)).queues:
+            request = pb.TransientDescribeRequest(tokens=tokens)
+            if answer := await self._cluster.calls.try_ask(node_id, _DESCRIBE, request, _ANSWER_S):
+                for held in answer.queues:
                     infos[held.token].MergeFrom(held.queue)
 
         await ask_all(sorted({target.node_id for target in targets}), ask)
@@ -62,17 +62,12 @@ class TransientInspector:
         Returns the counts just before, or None if the queue has ended. Raises RequestRefused.
         """
         request = pb.TransientDiscardRequest(token=target.token, delete=deletion)
-        if target.node_id == self._cluster.node_id:
-            response = await self._serve_discard(request)
-        else:
+        if (node_id := target.node_id) != self._cluster.node_id:
             await self._router.ensure_cluster_version(features.REMOTE_DISCARD)
-            try:
-                response = await self._cluster.calls.ask(
-                    target.node_id, _DISCARD, request, timeout_s=deadline.left_s()
-                )
-            except PeerError as error:
-                text = f"node {target.node_id}, which holds queue {target.name}, has not answered"
-                raise RequestRefused("OUTCOME_UNKNOWN", text) from error
+        response = await self._cluster.calls.try_ask(node_id, _DISCARD, request, deadline.left_s())
+        if response is None:
+            text = f"node {node_id}, which holds queue {target.name}, has not answered"
+            raise RequestRefused("OUTCOME_UNKNOWN", text)
         return response.queue if response.HasField("queue") else None
 
     async def _serve_discard(
@@ -87,12 +82,6 @@ class TransientInspector:
             queue.close()
             await queue.flush()
         return pb.TransientDiscardResponse(queue=before)
-
-    async def _ask(self, node_id: int, tokens: list[bytes]) -> pb.TransientDescribeResponse:
-        request = pb.TransientDescribeRequest(tokens=tokens)
-        if node_id == self._cluster.node_id:
-            return await self._serve(request)
-        return await self._cluster.calls.ask(node_id, _DESCRIBE, request, timeout_s=_ANSWER_S)
 
     async def _serve(self, request: pb.TransientDescribeRequest) -> pb.TransientDescribeResponse:
         response = pb.TransientDescribeResponse()

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from cluster import features
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 from cluster.tasks import TaskGroup
 from node.base.background.leading import while_leading
 from node.base.background.timing import RETRY_S
@@ -309,16 +309,9 @@ class TransientQueues:
 
     async def _probe(self, target: TransientTarget) -> bool | None:
         """Returns whether the queue's node holds it, or None if the node does not answer."""
-        if target.node_id == self._cluster.node_id:
-            return target.token in self._held
         request = pb.TransientProbeRequest(token=target.token)
-        try:
-            answer = await self._cluster.calls.ask(
-                target.node_id, PROBE, request, timeout_s=_PROBE_S
-            )
-        except PeerError:
-            return None
-        return answer.is_held
+        answer = await self._cluster.calls.try_ask(target.node_id, PROBE, request, _PROBE_S)
+        return None if answer is None else answer.is_held
 
     async def _serve_probe(self, request: pb.TransientProbeRequest) -> pb.TransientProbeResponse:
         return pb.TransientProbeResponse(is_held=request.token in self._held)
