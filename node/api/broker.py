@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing
+from dataclasses import InitVar, dataclass
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.callers import CallerApi
-from node.api.access.rules import CONSUME, READ_TOPIC, AccessRule, Rule, denied
+from node.api.access.rules import (
+    CONSUME,
+    DESCRIBE_SUBSCRIPTION,
+    READ_TOPIC,
+    receipt_rule,
+)
 from node.api.access.sessions import own_session
 from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
-from node.api.admin.connections.calls import ClientActivity, ConnectionApi
+from node.api.admin.connections.calls import ClientActivity
 from node.api.admin.security import SecurityApi
-from node.api.admin.service import AdminService
-from node.api.auth.logins import LoginStore
-from node.api.auth.namespace_usage import NamespaceUsage
-from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
-from node.api.auth.service import SecurityAdmin
 from node.api.backup.calls import BackupApi
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
@@ -35,16 +36,15 @@ from node.api.topics.log_reading import LogReadingApi
 from node.api.topics.log_writing import LogWritingApi
 from node.api.topics.publishing import PublishApi
 from node.api.transactions.calls import TransactionApi
-from node.base.rpc.call import Call, Send
+from node.base.rpc.call import Send
 from node.base.rpc.errors import bad_request
-from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
 from node.log.read.service import Evict, ReadService
-from node.messaging.transactions.service import TransactionService
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 
+@dataclass(kw_only=True, eq=False, repr=False)
 class BrokerApi:
     """Offers everything that a client can do, independently of any wire protocol.
 
@@ -52,63 +52,43 @@ class BrokerApi:
     opaque bytes (see `node.api.records`). A call may modify the request that it is given.
     """
 
-    def __init__(
-        self,
-        *,
-        read: ReadService,
-        consume: ConsumeService,
-        admin: AdminService,
-        security: SecurityAdmin,
-        backup: BackupApi,
-        publisher: PublishApi,
-        log_writing: LogWritingApi,
-        log_reading: LogReadingApi,
-        queues: QueueApi,
-        routing: RoutingApi,
-        consuming: ConsumingApi,
-        destinations: DestinationApi,
-        groups: GroupApi,
-        stream_groups: RedisGroupService,
-        stream_entries: StreamEntriesApi,
-        transactions: TransactionService,
-        schedules: ScheduleApi,
-        connections: ConnectionApi,
-        admission: Admission,
-        logins: LoginStore,
-        usage: NamespaceUsage,
-        wall_ms: Callable[[], int],
+    admin: AdminApi
+    security: SecurityApi
+    backup: BackupApi
+    callers: CallerApi
+    publisher: PublishApi
+    log_writing: LogWritingApi
+    log_reading: LogReadingApi
+    queues: QueueApi
+    routing: RoutingApi
+    consuming: ConsumingApi
+    destinations: DestinationApi
+    groups: GroupApi
+    stream_groups: StreamGroupApi
+    stream_entries: StreamEntriesApi
+    transactions: TransactionApi
+    schedules: ScheduleApi
+    wall_ms: Callable[[], int]
+    # Adapters cannot reach these, because the services check no rights.
+    read: InitVar[ReadService]
+    delivery: InitVar[ConsumeService]
+    admission: InitVar[Admission]
+
+    def __post_init__(
+        self, read: ReadService, delivery: ConsumeService, admission: Admission
     ) -> None:
         self._read = read
-        self._consume = consume
+        self._consume = delivery
         self._admission = admission
         self._quotas = admission.quotas
-        self.wall_ms = wall_ms
-        self.admin = AdminApi(admin, admission, connections, routing.barrier)
-        self.security = SecurityApi(security, admission)
-        self.backup = backup
-        self.publisher = publisher
-        self.log_writing = log_writing
-        self.log_reading = log_reading
-        self.queues = queues
-        self.routing = routing
-        self.work = routing.work
-        self.consuming = consuming
-        self.destinations = destinations
-        self.groups = groups
-        self.stream_groups = StreamGroupApi(stream_groups, admission, self.admin, wall_ms)
-        self.stream_entries = stream_entries
-        self.transactions = TransactionApi(transactions, routing, self._ack_rule, admission, usage)
-        self.schedules = schedules
-        self.callers = CallerApi(admission, logins)
-        self.publish = publisher.publish_batch
-        self.publish_stream = publisher.publish_stream
-        self.open_producer = publisher.open_producer
+        self.work = self.routing.work
+        self.publish = self.publisher.publish_batch
+        self.publish_stream = self.publisher.publish_stream
+        self.open_producer = self.publisher.open_producer
         self._pull = admission.download("Pull", self._pull_counted, CONSUME, own_session)
-        self.commit = admission.query("Commit", consume.positions.commit, CONSUME)
+        self.commit = admission.query("Commit", delivery.positions.commit, CONSUME)
         self.get_positions = admission.query(
-            "GetPositions",
-            consume.positions.get_positions,
-            AccessRule(Action.DESCRIBE, "topic", "subscription"),
+            "GetPositions", delivery.positions.get_positions, DESCRIBE_SUBSCRIPTION
         )
 
     async def fetch(
@@ -154,18 +134,12 @@ class BrokerApi:
     async def settle(self, request: pb.AckRequest, context: RequestContext) -> pb.AckResponse:
         """Acknowledges, releases, retries, dead-letters or extends leased records."""
         with AS_REFUSALS, await self._admission.admit("Ack", context) as ticket:
-            rule = CONSUME if request.topic else _receipt_rule
+            rule = CONSUME if request.topic else receipt_rule
             await self._consume.resolve_receipts(request, context)
             await self._admission.authorize(
                 ticket, request, rule, self._admission.reply_rule.of_settlements
             )
             return await self._consume.ack(request, context)
-
-    async def _ack_rule(self, request: pb.AckRequest, call: Call) -> Rule:
-        """Names the subscription of a request that has only receipts, and returns its rule."""
-        rule = CONSUME if request.topic else _receipt_rule
-        await self._consume.resolve_receipts(request, call)
-        return rule
 
     async def consume(
         self,
@@ -226,12 +200,3 @@ def _send_counted(
     if event.HasField("delivery"):
         client.sent(event.delivery)
     return send(event)
-
-
-def _receipt_rule(request: pb.AckRequest, context: RequestContext) -> Iterator[Permission]:
-    """Works like `CONSUME`, but its denial does not reveal whose receipts these are."""
-    for permission in CONSUME(request, context):
-        if not context.has(permission):
-            name = context.principal.name
-            raise denied(f"{name} lacks the right 'consume' on the subscription of these receipts")
-        yield permission

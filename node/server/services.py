@@ -8,20 +8,22 @@ built before it. The exception is dead-lettering; see `_build_dead_letters`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.api.access.admission import Admission
+from node.api.access.callers import CallerApi
 from node.api.access.schedule_rights import admit_occurrences
+from node.api.admin.calls import AdminApi
 from node.api.admin.connections.calls import ConnectionApi
 from node.api.admin.connections.holdings import Holdings
 from node.api.admin.connections.local import LocalConnections
 from node.api.admin.connections.service import AdminConnections
 from node.api.admin.limits import LIMITS
+from node.api.admin.security import SecurityApi
 from node.api.admin.service import AdminService
 from node.api.auth.audit import AuditLog
 from node.api.auth.authenticator import Authenticator
@@ -39,11 +41,13 @@ from node.api.exchanges.calls import RoutingApi
 from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
+from node.api.redis_streams.groups import StreamGroupApi
 from node.api.schedules import ScheduleApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
 from node.api.topics.log_writing import LogWritingApi
 from node.api.topics.publishing import PublishApi
+from node.api.transactions.calls import TransactionApi
 from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.base.rpc import methods as own
@@ -97,7 +101,6 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.storage.disk_watch import DiskRoom
 from node.store.storage.spill_files import SpillFiles
-from quorumq.channel import Method
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,12 +328,17 @@ class Services:
             counters=counters,
         )
         producers = ProducerService(cluster, router, counters)
+        admin = AdminApi(self._admin, admission, self._new_connection_api(), self._routing.barrier)
+        routing = RoutingApi(self._routing, queues, admission, usage, self._disk)
+        transactions = TransactionApi(
+            self._transactions, routing, self._consuming, admission, usage
+        )
         return BrokerApi(
             read=self._reading,
-            consume=self._consuming,
-            admin=self._admin,
-            security=SecurityAdmin(router, access, usage),
-            backup=BackupApi(exporter, importer, self._transactions.holds, admission),
+            delivery=self._consuming,
+            admin=admin,
+            security=SecurityApi(SecurityAdmin(router, access, usage), admission),
+            backup=BackupApi(exporter, importer, admission),
             publisher=PublishApi(
                 self._producing, unary, self._publisher, producers, admission, usage
             ),
@@ -344,18 +352,16 @@ class Services:
             ),
             log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
             queues=queues,
-            routing=RoutingApi(self._routing, queues, admission, usage, self._disk),
+            routing=routing,
             consuming=ConsumingApi(admission),
             destinations=self._new_destination_api(),
             groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
-            stream_groups=self._stream_groups,
-            transactions=self._transactions,
+            stream_groups=StreamGroupApi(self._stream_groups, admission, admin, self._wall_ms),
+            transactions=transactions,
             schedules=self._new_schedule_api(),
-            connections=self._new_connection_api(),
+            callers=CallerApi(admission, self._logins),
             admission=admission,
-            logins=self._logins,
-            usage=usage,
             wall_ms=self._wall_ms,
         )
 
@@ -368,7 +374,6 @@ class Services:
             TopicReaders(self._reading, self._router.catalog, self._wall_ms, self._tasks),
             self._admission,
             dead_letters=self._dead_letters,
-            on_change=self._cluster.on_change,
         )
 
     def _new_schedule_api(self) -> ScheduleApi:
@@ -403,17 +408,13 @@ class Services:
 
     def peer_handlers(self) -> dict[str, Handler]:
         """Returns the handlers of the streams that other nodes forward, by path."""
-        table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [
-            (
-                own.FORWARDED_PRODUCE,
-                lambda requests, call: self._producing.produce_stream(
-                    requests, call.write, admit=None
-                ),
-            ),
-            (own.FORWARDED_READ, self._reading.read_forwarded),
-            (own.FORWARDED_CONSUME, self._consuming.dispatchers.serve),
+        produce = partial(self._producing.produce_stream, admit=None)
+        handlers = [
+            Handler(own.FORWARDED_PRODUCE, lambda requests, call: produce(requests, call.write)),
+            Handler(own.FORWARDED_READ, self._reading.read_forwarded),
+            Handler(own.FORWARDED_CONSUME, self._consuming.dispatchers.serve),
         ]
-        return {method.path: Handler(method, function) for method, function in table}
+        return {handler.method.path: handler for handler in handlers}
 
     @property
     def inflight_bytes(self) -> int:

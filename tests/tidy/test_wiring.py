@@ -26,9 +26,9 @@ def late_assignments(tree: ast.AST) -> list[str]:
     return found
 
 
-def _named(body: list[ast.stmt], name: str) -> list[ast.ClassDef | ast.FunctionDef]:
+def _named(body: list[ast.stmt], *names: str) -> list[ast.ClassDef | ast.FunctionDef]:
     definitions = (item for item in body if isinstance(item, ast.ClassDef | ast.FunctionDef))
-    return [item for item in definitions if item.name == name]
+    return [item for item in definitions if item.name in names]
 
 
 def test_neither_the_root_nor_a_constructor_of_its_services_assigns_to_other_objects() -> None:
@@ -38,7 +38,7 @@ def test_neither_the_root_nor_a_constructor_of_its_services_assigns_to_other_obj
         module, _, name = imported.rpartition(".")
         if module in sources:
             for service in _named(sources[module].tree.body, name):
-                for constructor in _named(service.body, "__init__"):
+                for constructor in _named(service.body, "__init__", "__post_init__"):
                     found += [f"{name}: {one}" for one in late_assignments(constructor)]
     assert found == []
 

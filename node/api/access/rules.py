@@ -58,7 +58,11 @@ class AccessRule:
 
 
 ADMIN_CLUSTER = AccessRule(Action.ADMIN, None)
+DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
 CREATE_TOPIC = AccessRule(Action.CREATE, "name")
+DELETE_TOPIC = AccessRule(Action.DELETE, "name")
+DESCRIBE_OFFSETS = AccessRule(Action.DESCRIBE, via_subscription=True)
+DESCRIBE_SUBSCRIPTION = AccessRule(Action.DESCRIBE, "topic", "subscription")
 PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
 READ_TOPIC = AccessRule(Action.CONSUME)
 CONSUME = AccessRule(Action.CONSUME, "topic", "subscription")
@@ -83,6 +87,15 @@ def require(context: RequestContext, permissions: Iterable[Permission]) -> None:
     for permission in permissions:
         if not context.has(permission):
             raise missing_right(context, permission)
+
+
+def receipt_rule(request: Message, context: RequestContext) -> Iterator[Permission]:
+    """Works like `CONSUME`, but its denial does not reveal whose receipts these are."""
+    for permission in CONSUME(request, context):
+        if not context.has(permission):
+            name = context.principal.name
+            raise denied(f"{name} lacks the right 'consume' on the subscription of these receipts")
+        yield permission
 
 
 def _locate(message: Message, path: str) -> tuple[Message, str]:

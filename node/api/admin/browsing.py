@@ -1,7 +1,6 @@
-"""What a queue has not settled in one partition: records in order, each with its state.
+"""Lists the unsettled records of a queue in one partition, in order and with their states.
 
-Looking at all rows of a queue takes a while, and the loop goes on meanwhile. So what changes just
-then may be told as it was a moment before, but every record comes once.
+The event loop runs during the scan, so a state may be slightly outdated. Each record appears once.
 """
 
 from __future__ import annotations
@@ -32,9 +31,9 @@ from quorumq.v1 import records_pb2
 BYTES_MAX = 1 << 20  # of one answer, but for its last record
 _RECORD_BYTES_MAX = 65_536
 _RECORDS_LOOKED_AT_MAX = 20_000  # for one answer
-# The same, since a step takes 0.4 s where 200,000 rows wait: who asks gives up after 3 s.
+# The caller gives up after 3 s, and a step takes 0.4 s if 200,000 rows wait.
 _LOOK_S = 1.0
-# Of one step, between which the loop goes on.
+# These bound the work in one iteration of the event loop.
 _RECORDS_AT_ONCE = 1_000
 _ROWS_AT_ONCE = 10_000
 
@@ -90,16 +89,13 @@ async def browse(
             shown = pb.BrowsedRecord(
                 partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
             )
-            _tell_state(shown, queue, *held[offset])
+            _set_state(shown, queue, *held[offset])
             if await _is_wanted(request, selector, pace, shown, body):
                 shown.entry_id = shown_id(store, stored.row, offset)
                 response.records.append(shown)
                 size += shown.ByteSize()
-            if (
-                len(response.records) == request.page_size
-                or size > BYTES_MAX
-                or not within.left_s()
-            ):
+            is_full = len(response.records) == request.page_size or size > BYTES_MAX
+            if is_full or not within.left_s():
                 response.next_page_token = str(offset + 1)
                 return response
         position, looked_at = end, looked_at + end - begin
@@ -110,10 +106,10 @@ async def browse(
 
 
 async def _rows_from(queue: Queue, position: int) -> list[_Place]:
-    """Those with the next records, in order; at most _RECORDS_AT_ONCE."""
+    """Returns up to _RECORDS_AT_ONCE rows that hold the next records, in order."""
     pending = named.rows_from(queue, position, _RECORDS_AT_ONCE)
     found = [_Place(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
-    # All as of now: what goes from one table to another meanwhile would be in neither.
+    # All tables are copied at once, so that a row that moves between them is not missed.
     for rows in [iter(list(table.items())) for table in queue.tables]:
         while some := list(islice(rows, _ROWS_AT_ONCE)):
             for row_id, row in some:
@@ -140,11 +136,9 @@ def _held(
     return held
 
 
-def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, holder: str) -> None:
-    shown.delivery_count, shown.failed_attempts = (
-        row.history.delivery_count,
-        row.history.failed_attempts,
-    )
+def _set_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, holder: str) -> None:
+    shown.delivery_count = row.history.delivery_count
+    shown.failed_attempts = row.history.failed_attempts
     match row:
         case Lease():
             shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row_id
@@ -167,7 +161,7 @@ async def _is_wanted(
     shown: pb.BrowsedRecord,
     body: bytes,
 ) -> bool:
-    """Adds the record if it is."""
+    """Applies the request's filters, and adds a matching record to `shown`."""
     if request.states and shown.state not in request.states:
         return False
     record = records_pb2.Record.FromString(body)

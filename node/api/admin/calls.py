@@ -6,7 +6,19 @@ from collections.abc import Iterator
 from functools import partial
 
 from node.api.access.admission import Admission
-from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED, CREATE_TOPIC, AccessRule, denied
+from node.api.access.rules import (
+    ADMIN_CLUSTER,
+    AUTHENTICATED,
+    CONSUME,
+    CREATE_TOPIC,
+    DELETE_TOPIC,
+    DESCRIBE_CLUSTER,
+    DESCRIBE_OFFSETS,
+    DESCRIBE_SUBSCRIPTION,
+    READ_TOPIC,
+    AccessRule,
+    denied,
+)
 from node.api.access.trace_access import redact, trace_rule
 from node.api.admin.connections.calls import ConnectionApi
 from node.api.admin.moves import sources_of
@@ -19,11 +31,8 @@ from node.api.topics.topology import TopologyApi
 from node.messaging.routing.barrier import TopologyBarrier
 from quorumq.v1 import admin_pb2 as pb
 
-_DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
 _DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
-_DESCRIBE_SUBSCRIPTION = AccessRule(Action.DESCRIBE, "topic", "subscription")
 _DELETE_RECORDS = AccessRule(Action.DELETE)
-_DELETE_TOPIC = AccessRule(Action.DELETE, "name")
 _ADMIN_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "subscription")
 _DEFINE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name")
 _DEAD_LETTER_TARGET = AccessRule(Action.PRODUCE, "config.dead_letter_topic", is_optional=True)
@@ -60,7 +69,7 @@ class AdminApi:
         self.alter_topic = change(
             "AlterTopic", topics.alter_topic, AccessRule(None, "name"), _alter_topic_rule
         )
-        self.delete_topic = change("DeleteTopic", topics.delete_topic, _DELETE_TOPIC)
+        self.delete_topic = change("DeleteTopic", topics.delete_topic, DELETE_TOPIC)
         self.describe_topic = query(
             "DescribeTopic", partitions.describe_topic, AccessRule(Action.DESCRIBE, "name")
         )
@@ -76,24 +85,15 @@ class AdminApi:
                 is_for_sending=True,
             ),
         )
-        self.list_offsets = query(
-            "ListOffsets",
-            partitions.list_offsets,
-            AccessRule(Action.DESCRIBE, via_subscription=True),
-        )
-        self.get_record = admission.download(
-            "GetRecord", partitions.get_record, AccessRule(Action.CONSUME)
-        )
+        self.list_offsets = query("ListOffsets", partitions.list_offsets, DESCRIBE_OFFSETS)
+        self.get_record = admission.download("GetRecord", partitions.get_record, READ_TOPIC)
         self.delete_records = change("DeleteRecords", partitions.delete_records, _DELETE_RECORDS)
         self.list_producers = query("ListProducers", partitions.list_producers, _DESCRIBE_TOPIC)
 
     def _add_subscription_calls(self, service: AdminService, admission: Admission) -> None:
         query, change = admission.query, admission.change
-        subscriptions, consumers, records = (
-            service.subscriptions,
-            service.consumers,
-            service.records,
-        )
+        subscriptions, consumers = service.subscriptions, service.consumers
+        records = service.records
         define = _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
         self.create_subscription = change(
             "CreateSubscription", subscriptions.create_subscription, *define
@@ -114,17 +114,13 @@ class AdminApi:
             subscriptions.list_subscriptions,
             AccessRule(Action.DESCRIBE, is_optional=True, via_subscription=True),
         )
-        self.list_leases = query("ListLeases", consumers.list_leases, _DESCRIBE_SUBSCRIPTION)
+        self.list_leases = query("ListLeases", consumers.list_leases, DESCRIBE_SUBSCRIPTION)
         self.release_leases = change("ReleaseLeases", consumers.release_leases, _ADMIN_SUBSCRIPTION)
-        self.list_sessions = query("ListSessions", consumers.list_sessions, _DESCRIBE_SUBSCRIPTION)
+        self.list_sessions = query("ListSessions", consumers.list_sessions, DESCRIBE_SUBSCRIPTION)
         self.kick_session = change("KickSession", consumers.kick_session, _ADMIN_SUBSCRIPTION)
         self.seek = change("Seek", subscriptions.seek, _ADMIN_SUBSCRIPTION)
         self.purge = change("Purge", subscriptions.purge, _ADMIN_SUBSCRIPTION)
-        self.browse_records = admission.download(
-            "BrowseRecords",
-            records.browse_records,
-            AccessRule(Action.CONSUME, "topic", "subscription"),
-        )
+        self.browse_records = admission.download("BrowseRecords", records.browse_records, CONSUME)
         self.cancel_records = change("CancelRecords", records.cancel_records, _ADMIN_SUBSCRIPTION)
         self.redrive = change(
             "Redrive",
@@ -171,7 +167,7 @@ class AdminApi:
 
     def _add_cluster_calls(self, service: AdminService, admission: Admission) -> None:
         query, change, operations = admission.query, admission.change, service.operations
-        self.get_cluster = query("GetCluster", service.cluster.get_cluster, _DESCRIBE_CLUSTER)
+        self.get_cluster = query("GetCluster", service.cluster.get_cluster, DESCRIBE_CLUSTER)
         self.add_node = change("AddNode", operations.add_node, ADMIN_CLUSTER)
         self.drain_node = change("DrainNode", operations.drain_node, ADMIN_CLUSTER)
         self.remove_node = change("RemoveNode", operations.remove_node, ADMIN_CLUSTER)

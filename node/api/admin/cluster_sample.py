@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from node.api.admin.dead_letter_census import DeadLetterCensus
-from node.base.work.runners import PacedItems
+from node.base.work.runners import PacedItems, WorkPace
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import queue_settings
@@ -15,6 +15,7 @@ from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
 ITEMS_PER_TURN = 200
+_ITEM_US = 20
 
 _TOPIC_SUMS = ("under_replicated_partitions", "record_count", "stored_bytes", "appended_records")
 _MAXIMA = ("oldest_unsettled_ms", "consumers")
@@ -42,7 +43,7 @@ async def merge_samples(
         for share in sample.topics:
             shares.setdefault(share.number, []).append(share)
         await asyncio.sleep(0)
-    merged, steps = ClusterSample(), 0
+    merged, pace = ClusterSample(), WorkPace()
     census = DeadLetterCensus(router.catalog)
     for topic in list(router.catalog.topics()):
         own_shares = shares.get(topic.number, [])
@@ -53,21 +54,18 @@ async def merge_samples(
                 parts.setdefault(part.number, []).append((len(share.partitions), part))
         rows = router.catalog.subscriptions_of(topic.number)
         merged.cost += (1 + topic.partitions) * (1 + len(rows))
-        for row in (None, *rows):
-            if row is not None:
-                merged.subscriptions.append(_subscription(topic, row, parts.get(row.number, [])))
-                await census.add_source(row, merged.subscriptions[-1])
-            steps += 1
-            if steps % ITEMS_PER_TURN == 0:
-                await asyncio.sleep(0)
+        await pace.spend(_ITEM_US)
+        for row in rows:
+            merged.subscriptions.append(_subscription(topic, row, parts.get(row.number, [])))
+            await census.add_source(row, merged.subscriptions[-1])
+            await pace.spend(_ITEM_US)
     for one in merged.topics:
         census.classify(one)
     await asyncio.sleep(0)
     targets = {one.name for one in merged.topics if one.is_dead_letter_topic}
-    async for subscription in PacedItems(
-        merged.subscriptions if targets else (), (10 * ITEMS_PER_TURN)
-    ):
-        subscription.is_dead_letter_queue = subscription.topic in targets
+    if targets:
+        async for subscription in PacedItems(merged.subscriptions, 10 * ITEMS_PER_TURN):
+            subscription.is_dead_letter_queue = subscription.topic in targets
     await asyncio.sleep(0)
     merged.topics.sort(key=_topic_rank)
     await asyncio.sleep(0)

@@ -44,7 +44,8 @@ class DeadLetterSummaries:
         """Returns the groups of one page of the topic."""
         deadline = Deadline.of(call)
         topic = await self._access.topic(request.dead_letter_topic, None, deadline)
-        page = await scan_page(
+        tally = _Tally()
+        answers = await scan_page(
             self._router,
             topic,
             self._scan,
@@ -53,30 +54,26 @@ class DeadLetterSummaries:
                 bytes_max=BYTES_PER_PAGE,
                 lists_letters=request.list_letters,
             ),
+            tally.response,
             partitions=range(topic.partitions),
             page_token=request.page_token,
             deadline=deadline,
         )
-        tally = _Tally()
-        for answer in page.answers:
-            tally.other_records += answer.summary.other_records
-            tally.ungrouped_records += answer.summary.ungrouped_records
-            tally.letters += answer.summary.letters
+        for answer in answers:
+            tally.response.other_records += answer.summary.other_records
+            tally.response.ungrouped_records += answer.summary.ungrouped_records
+            tally.response.letters.extend(answer.summary.letters)
             for group in answer.summary.groups:
                 tally.add(group)
             await asyncio.sleep(0)
-        response = tally.summary()
-        response.scanned.extend(answer.range for answer in page.answers)
-        response.next_page_token = page.next_page_token
-        return response
+        return tally.finish()
 
 
 class _Tally:
-    """Merges groups. The page size bounds their number until `summary` keeps the largest."""
+    """Merges groups. The page size bounds their number until `finish` keeps the largest."""
 
     def __init__(self) -> None:
-        self.other_records = self.ungrouped_records = 0
-        self.letters: list[pb.ListedDeadLetter] = []
+        self.response = pb.SummarizeDeadLettersResponse()
         self._groups: dict[tuple[str, str, str], pb.DeadLetterGroup] = {}
 
     def add(self, group: pb.DeadLetterGroup) -> None:
@@ -92,7 +89,7 @@ class _Tally:
 
     def add_record(self, partition: int, offset: int, letter: Letter | None) -> None:
         if letter is None:
-            self.other_records += 1
+            self.response.other_records += 1
             return
         key = letter.topic, letter.subscription, letter.reason
         if (group := self._groups.get(key)) is None:
@@ -108,15 +105,11 @@ class _Tally:
         if count <= EXAMPLES_MAX:
             group.examples.add(partition=partition, offset=offset)
 
-    def summary(self) -> pb.SummarizeDeadLettersResponse:
+    def finish(self) -> pb.SummarizeDeadLettersResponse:
         groups = sorted(self._groups.values(), key=lambda group: -group.record_count)
-        omitted = sum(group.record_count for group in groups[GROUPS_MAX:])
-        return pb.SummarizeDeadLettersResponse(
-            groups=groups[:GROUPS_MAX],
-            ungrouped_records=self.ungrouped_records + omitted,
-            other_records=self.other_records,
-            letters=self.letters,
-        )
+        self.response.groups.extend(groups[:GROUPS_MAX])
+        self.response.ungrouped_records += sum(group.record_count for group in groups[GROUPS_MAX:])
+        return self.response
 
 
 async def _scan(
@@ -144,7 +137,7 @@ async def _scan(
                     letter = recognizer.letter_of(records_pb2.Record.FromString(body), row)
                 tally.add_record(local.partition, offset, letter)
                 if letter is not None and request.lists_letters:
-                    tally.letters.append(_listed(local.partition, offset, letter))
+                    tally.response.letters.append(_listed(local.partition, offset, letter))
             if records % RECORDS_PER_TURN == 0:
                 await asyncio.sleep(0)
         if records >= request.records_max or size >= request.bytes_max or not within.left_s():
@@ -157,7 +150,7 @@ async def _scan(
         scanned_records=records,
         remaining_records=store.machine.count_records(position),
     )
-    return own.ScanResponse(range=scanned, scanned_bytes=size, summary=tally.summary())
+    return own.ScanResponse(range=scanned, scanned_bytes=size, summary=tally.finish())
 
 
 def _listed(partition: int, offset: int, letter: Letter) -> pb.ListedDeadLetter:

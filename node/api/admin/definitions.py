@@ -10,7 +10,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster import features
 from node.api.admin.placement import AdminPlacement
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
@@ -90,13 +90,10 @@ class TopicDefinitions:
 
     async def _storable(self, configs: Sequence[own.KafkaConfig]) -> Sequence[own.KafkaConfig]:
         if configs:
-            try:
+            with ignoring("FEATURE_NOT_ENABLED"):
                 await self._router.ensure_cluster_version(features.KAFKA_CONFIGS)
-            except RequestRefused as refused:
-                if refused.reason != "FEATURE_NOT_ENABLED":
-                    raise
-                return ()
-        return configs
+                return configs
+        return ()
 
 
 def _settings(settings: bytes, configs: Sequence[own.KafkaConfig]) -> bytes:

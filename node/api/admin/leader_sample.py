@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import islice
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
+from node.base.work.runners import WorkPace
 from node.delivery.dead_letters.pending import PendingLetters
 from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
@@ -26,7 +26,7 @@ from quorumq.v1 import admin_pb2 as pb
 # A place is one subscription in one partition. Topics beyond the limit report no subscriptions.
 PLACES_MAX = 50_000
 FAILING_ROWS_MAX = 500
-_STEPS_PER_TURN = 200
+_STEP_US = 20
 _ROWS_PER_STEP = 50
 
 
@@ -36,13 +36,14 @@ class LeaderSampler:
     def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
         self._cluster = cluster
         self._router = router
-        self._places = self._steps = 0
+        self._places = 0
+        self._pace = WorkPace()
 
     async def take(self) -> own.LeaderSample:
         sample = own.LeaderSample()
         for topic in list(self._router.catalog.topics()):
             led = [local for local in map(self._router.led_here, topic.group_ids) if local]
-            await self._step()
+            await self._pace.spend(_STEP_US)
             if not led:
                 continue
             rows = monitored_subscriptions(self._router.catalog, topic)
@@ -81,7 +82,7 @@ class LeaderSampler:
                     if present and rows and len(local.store.machine.queues):
                         pending = PendingLetters(self._router.catalog, local).count()
                         share.settled_records += max(0, present - pending)
-            await self._step()
+            await self._pace.spend(_STEP_US)
         for row in rows:
             part = share.subscriptions.add(number=row.number)
             owners: dict[str, None] = {}
@@ -93,7 +94,7 @@ class LeaderSampler:
                     self._add_stream(part.sums, local, row.subscription_id)
                     if (owner := machine.positions.owners.get(row.subscription_id)) is not None:
                         owners[owner.session_id] = None
-                await self._step(1 + visited_rows // _ROWS_PER_STEP)
+                await self._pace.spend(_STEP_US * (1 + visited_rows // _ROWS_PER_STEP))
             if any(local.partition == 0 for local in reported):
                 members = group_members(self._router.catalog, topic, row)
                 owners.update((member.member_id, None) for member, _ in members)
@@ -114,12 +115,8 @@ class LeaderSampler:
         sums.delayed_records += queue.delayed_records
         sums.dead_lettering_records += queue.dead_letter_records
         self._add_age(sums, local, queue.settled.floor)
-        rows: list[Row] = list(
-            chain(
-                islice(reversed(queue.leases.values()), FAILING_ROWS_MAX),
-                islice(reversed(queue.waiting.values()), FAILING_ROWS_MAX),
-            )
-        )
+        rows: list[Row] = list(islice(reversed(queue.leases.values()), FAILING_ROWS_MAX))
+        rows += islice(reversed(queue.waiting.values()), FAILING_ROWS_MAX)
         sums.failing_records += sum(r.bits.bit_count() for r in rows if r.history.failed_attempts)
         return len(rows)
 
@@ -138,12 +135,6 @@ class LeaderSampler:
             if (row := local.store.find(offset)) is not None:
                 age_ms = self._cluster.time.now_ms() - row.append_time_ms
                 sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, age_ms)
-
-    async def _step(self, count: int = 1) -> None:
-        self._steps += count
-        if self._steps >= _STEPS_PER_TURN:
-            self._steps = 0
-            await asyncio.sleep(0)
 
 
 def _present_records(machine: PartitionMachine) -> int:

@@ -1,9 +1,10 @@
-"""AdminService: nodes that come and go, replicas that move, and operations one can watch."""
+"""Implements the calls that start, watch and cancel long-running operations."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -66,7 +67,7 @@ class AdminOperations:
     # --- nodes -----------------------------------------------------------------------------------
 
     async def add_node(self, request: pb.AddNodeRequest, call: Call) -> pb.AddNodeResponse:
-        """The node tells who it is; it is registered for it, should it not have done so itself."""
+        """Asks the node for its identity, and registers it unless it has registered itself."""
         deadline = Deadline.of(call)
         check_within("node_id", request.node_id, 1, NODE_ID_MAX)
         await self._access.current(deadline)
@@ -146,11 +147,9 @@ class AdminOperations:
         return c.SetMemberState(node_id=node_id, state=MemberState.ACTIVE)
 
     def _last_emptying(self, node_id: int) -> Operation | None:
-        """The latest drain or removal of the node."""
-        for row in reversed(self._access.catalog.operations()):
-            if row.kind in EMPTYING and row.node_id == node_id:
-                return row
-        return None
+        """Returns the latest drain or removal of the node."""
+        rows = reversed(self._access.catalog.operations())
+        return next((row for row in rows if row.kind in EMPTYING and row.node_id == node_id), None)
 
     async def remove_node(self, request: pb.RemoveNodeRequest, call: Call) -> pb.RemoveNodeResponse:
         """A drained node goes when it is seen to hold nothing, a dead or forced one at once: its
@@ -352,7 +351,11 @@ class AdminOperations:
         row = found(lambda: self._operation(request.operation_id), is_fresh=is_fresh)
         if request.HasField("known_version"):
             wait_s = min(request.wait_ms / 1000, deadline.left_s())
-            row = await self._news(row, request.known_version, wait_s)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    while row.version <= request.known_version:
+                        await self._access.controller.shows(self._access.catalog.version + 1)
+                        row = self._operation(row.operation_id)
         operation = operation_message(row)
         if not is_fresh and row.state == OperationState.RUNNING:
             operation.progress = "waits for the controller, which has no leader"
@@ -380,17 +383,6 @@ class AdminOperations:
         return pb.CancelOperationResponse(
             operation=operation_message(self._operation(row.operation_id))
         )
-
-    async def _news(self, row: Operation, known_version: int, wait_s: float) -> Operation:
-        """As soon as its version is above the known one, or as it is when the time is up."""
-        try:
-            async with asyncio.timeout(wait_s):
-                while row.version <= known_version:
-                    await self._access.controller.shows(self._access.catalog.version + 1)
-                    row = self._operation(row.operation_id)
-        except TimeoutError:
-            pass
-        return row
 
     def _operation(self, operation_id: str) -> Operation:
         """Raises RequestRefused OPERATION_NOT_FOUND."""

@@ -1,11 +1,13 @@
-"""What only a partition's leader can tell of it, as operations that run there. Each confirms its
-leadership first: what was acknowledged to anybody before the question is in the answer.
+"""Implements the administrative operations that run on a partition's leader.
+
+Each confirms the leadership first, so its answer includes everything acknowledged before the call.
 """
 
 from __future__ import annotations
 
 import asyncio
 import heapq
+from functools import partial
 
 from cluster.api import Cluster, Group
 from node.base.records.batches import cut
@@ -30,7 +32,7 @@ _BUCKETS_AT_ONCE = 16
 
 
 class PartitionViews:
-    """One per node."""
+    """Registers the operations of one node with its router."""
 
     def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
         self._cluster = cluster
@@ -75,7 +77,7 @@ class PartitionViews:
         )
 
     def _replicas(self, group: Group) -> list[pb.ReplicaInfo]:
-        """By node id, as the leader knows them."""
+        """Returns the replicas as the leader knows them, ordered by node id."""
         configuration = group.configuration
         voters = (*configuration.voters, *configuration.voters_outgoing)
         infos = []
@@ -109,22 +111,17 @@ class PartitionViews:
         earliest, latest = machine.first_offset, machine.next_offset
         if offset >= latest:
             raise out_of_range(local.partition, offset, earliest=earliest, latest=latest)
+        refusal = partial(RequestRefused, earliest_offset=earliest, latest_offset=latest)
         is_compacted = machine.compacted.bits(offset, 1)
         if offset >= machine.stable_offset and not is_compacted:
             text = f"record {offset} waits for the transaction at offset {machine.stable_offset}"
-            raise RequestRefused(
-                "RECORD_NOT_FOUND", text, earliest_offset=earliest, latest_offset=latest
-            )
+            raise refusal("RECORD_NOT_FOUND", text)
         found = local.store.read(offset, bytes_max=0)
         is_trimmed = offset < earliest or not found or found[0].row.base_offset > offset
         if is_trimmed or is_compacted or not machine.redrives.present(offset, 1):
             cause = "trimmed" if is_trimmed else "redriven or purged"
-            raise RequestRefused(
-                "RECORD_NOT_FOUND",
-                f"record {offset} was {_removal(machine) if is_compacted else cause}",
-                earliest_offset=earliest,
-                latest_offset=latest,
-            )
+            text = f"record {offset} was {_removal(machine) if is_compacted else cause}"
+            raise refusal("RECORD_NOT_FOUND", text)
         row, place = found[0].row, offset - found[0].row.base_offset
         single = cut(found[0].batch, first=place, last=place, uncompressed_bytes_max=BYTES_LIMIT)
         return pb.GetRecordResponse(
@@ -139,7 +136,7 @@ class PartitionViews:
     async def _delete(
         self, local: LocalReplica, request: pb.DeleteRecordsRequest
     ) -> pb.DeleteRecordsResponse:
-        """`before` has this partition's."""
+        """`before` holds only the offset for this partition."""
         store, end = local.store, request.before[0].offset
         await local.group.read_index()  # A new leader may not have applied all records yet.
         if not await await_transactions(store, lambda: store.machine.stable_offset < end):
@@ -156,8 +153,7 @@ class PartitionViews:
     async def _producers(
         self, local: LocalReplica, request: pb.ListProducersRequest
     ) -> pb.ListProducersResponse:
-        """`page_size` of those with an id above `page_token`; `next_page_token` if there are
-        more."""
+        """Returns a page of the producers whose id is above `page_token`."""
         await local.group.read_index()
         producers, now_ms = local.store.machine.producers, local.store.stamp().log_time_ms
         after, ids = int(request.page_token), list[int]()
@@ -188,10 +184,8 @@ class PartitionViews:
             if known is not None:
                 info.epoch, info.idle_ms = known.epoch, max(0, now_ms - known.log_time_ms)
                 if known.last_offset >= 0:
-                    info.last_sequence, info.last_offset = (
-                        known.next_sequence - 1,
-                        known.last_offset,
-                    )
+                    info.last_sequence = known.next_sequence - 1
+                    info.last_offset = known.last_offset
         return response
 
     def _name(self, producer_id: int) -> str:
@@ -210,6 +204,6 @@ def _removal(machine: PartitionMachine) -> str:
 
 
 def _last_append_time_ms(store: PartitionStore) -> int:
-    """0 = there is no record."""
+    """Returns 0 if there is no record."""
     row = store.find(store.machine.compacted.skip_back(store.machine.next_offset - 1))
     return row.append_time_ms if row is not None else 0

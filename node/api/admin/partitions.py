@@ -1,8 +1,11 @@
-"""AdminService: what partitions hold, asked from their leaders."""
+"""Implements the calls that inspect and trim partitions, by asking their leaders."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from cluster.api import Cluster
+from cluster.controller.model import CatalogGroup
 from node.api.admin.partition_views import PartitionViews
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -14,7 +17,6 @@ from node.log.read.request import check_message_bytes
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.public_rows import topic_info
-from node.store.metadata.topics.model import Topic
 from node.store.metadata.workers import worker_of
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import StartPosition
@@ -53,44 +55,37 @@ class AdminPartitions:
         chosen = chosen_partitions(topic, request.partitions)
         group_ids = [topic.group_ids[partition] for partition in chosen]
         answers = await self._router.ask_all(group_ids, self._views.describe, nothing, within)
-        partitions = [
-            self._without_leader(topic, partition, answer)
-            if isinstance(answer, RequestRefused)
-            else answer
-            for partition, answer in zip(chosen, answers, strict=True)
-        ]
-        for group_id, description in zip(group_ids, partitions, strict=True):
-            group = self._access.catalog.group(group_id)
+        partitions = []
+        for partition, answer in zip(chosen, answers, strict=True):
+            group = self._access.catalog.group(topic.group_ids[partition])
+            if isinstance(answer, RequestRefused):
+                replicas = self._replicas_of(group) if group else ()
+                answer = pb.PartitionDescription(
+                    partition=partition, error=answer.error, replicas=replicas
+                )
             if group is not None and group.recovered_at_ms:
-                description.recovered_at_ms = group.recovered_at_ms
+                answer.recovered_at_ms = group.recovered_at_ms
+            partitions.append(answer)
         return pb.DescribeTopicResponse(
             topic=topic_info(topic),
             partitions=partitions,
             subscriptions=[row.name for row in self._access.catalog.subscriptions_of(topic.number)],
         )
 
-    def _without_leader(
-        self, topic: Topic, partition: int, refused: RequestRefused
-    ) -> pb.PartitionDescription:
-        """Where its replicas are, as the catalog knows: that is what an operator looks for now."""
-        group = self._access.catalog.group(topic.group_ids[partition])
-        description = pb.PartitionDescription(partition=partition, error=refused.error)
+    def _replicas_of(self, group: CatalogGroup) -> Iterator[pb.ReplicaInfo]:
+        """Describes the replicas from the catalog, for a partition whose leader does not answer."""
         catalog = self._access.catalog
-        replicas = group.replicas if group else ()
-        for replica in sorted(replicas, key=lambda one: catalog.machine_of(one.node_id)):
-            voters = group.observed.voters if group else ()
-            if replica.replica_id not in voters and catalog.member(replica.node_id) is None:
+        for replica in sorted(group.replicas, key=lambda one: catalog.machine_of(one.node_id)):
+            is_voter = replica.replica_id in group.observed.voters
+            if not is_voter and catalog.member(replica.node_id) is None:
                 continue  # It only holds the place of a replica until there is a node for one.
-            description.replicas.add(
+            yield pb.ReplicaInfo(
                 node_id=catalog.machine_of(replica.node_id),
                 worker=worker_of(catalog, replica.node_id),
                 replica_id=replica.replica_id,
-                role=pb.REPLICA_ROLE_VOTER
-                if replica.replica_id in voters
-                else pb.REPLICA_ROLE_LEARNER,
+                role=pb.REPLICA_ROLE_VOTER if is_voter else pb.REPLICA_ROLE_LEARNER,
                 alive=self._cluster.is_alive(replica.node_id),
             )
-        return description
 
     # --- offsets, records ------------------------------------------------------------------------
 
@@ -127,9 +122,10 @@ class AdminPartitions:
     async def delete_records(
         self, request: pb.DeleteRecordsRequest, call: Call
     ) -> pb.DeleteRecordsResponse:
-        """Nothing goes before it is known that all offsets are there. Raises RequestRefused;
-        OUTCOME_UNKNOWN when a partition did not answer: the same again deletes the rest. A
-        partition with an open transaction below its offset refuses with OPERATION_CONFLICT."""
+        """Checks all offsets before it deletes anything. Raises RequestRefused.
+
+        After OUTCOME_UNKNOWN, repeating the call deletes the rest. A partition with an open
+        transaction below its offset refuses with OPERATION_CONFLICT."""
         deadline = Deadline.of(call)
         if not request.before:
             raise bad_request("before", "is required: records below these offsets are deleted")

@@ -1,21 +1,24 @@
-"""AdminService: records of queue subscriptions."""
+"""Implements BrowseRecords and CancelRecords, which work on the records of a queue."""
 
 from __future__ import annotations
 
 from cluster import features
-from node.api.admin.browsing import BYTES_MAX
-from node.api.admin.record_views import RecordViews
+from node.api.admin.browsing import BYTES_MAX, browse
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request
 from node.base.rpc.fan_out import ask_each
 from node.base.rpc.paging import page_size
+from node.delivery.queue.coverage import PacedFilter
+from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.selectors import check_selector
 from node.delivery.subscriptions.consumers import queue_subscription
 from node.delivery.subscriptions.partition_pages import place_of, place_token
 from node.log.read.offsets import Offsets, check_start
+from node.partition.commands import CancelRecords, RecordsCancelled
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, StartPosition
 
@@ -25,23 +28,19 @@ BROWSE_S = 1.0
 
 class AdminRecords:
     def __init__(
-        self,
-        *,
-        access: CatalogAccess,
-        router: PartitionRouter,
-        offsets: Offsets,
-        views: RecordViews,
+        self, router: PartitionRouter, access: CatalogAccess, offsets: Offsets, find: FindQueue
     ) -> None:
-        self._access = access
         self._router = router
+        self._access = access
         self._offsets = offsets
-        self._views = views
+        self._find = find
+        self._cancel = router.offer("queue.cancel", self._cancel_here, changes=True)
+        self._browse = router.offer("queue.browse", self._browse_here)
 
     async def browse_records(
         self, request: pb.BrowseRecordsRequest, call: Call
     ) -> pb.BrowseRecordsResponse:
-        """One partition after the other, as long as it takes no longer than BROWSE_S. Raises
-        RequestRefused."""
+        """Reads one partition after another, for about BROWSE_S. Raises RequestRefused."""
         deadline, size = Deadline.of(call), page_size(request.page_size)
         within = Deadline(BROWSE_S)
         if request.HasField("start"):
@@ -66,7 +65,7 @@ class AdminRecords:
                 offset = await self._offset_of(request.start, topic, partition, deadline)
             wanted.page_token = str(offset)
             group_id = topic.group_ids[partition]
-            answer = await self._router.ask(group_id, self._views.browse, wanted, deadline)
+            answer = await self._router.ask(group_id, self._browse, wanted, deadline)
             response.records.extend(answer.records)
             offset = int(answer.next_page_token or 0)
             if offset:
@@ -90,7 +89,7 @@ class AdminRecords:
     async def cancel_records(
         self, request: pb.CancelRecordsRequest, call: Call
     ) -> pb.CancelRecordsResponse:
-        """May be repeated. Raises RequestRefused: then some may be cancelled."""
+        """May be repeated. If it raises RequestRefused, some records may have been cancelled."""
         deadline = Deadline.of(call)
         count = len(request.records) + len(request.dedup_ids)
         if not 1 <= count <= CANCELS_MAX:
@@ -110,7 +109,7 @@ class AdminRecords:
 
         async def ask(partition: int) -> pb.CancelRecordsResponse:
             group_id = topic.group_ids[partition]
-            return await self._router.ask(group_id, self._views.cancel, asked[partition], deadline)
+            return await self._router.ask(group_id, self._cancel, asked[partition], deadline)
 
         by_place: dict[tuple[int, int], pb.CancelResult] = {}
         by_id: dict[str, list[pb.CancelResult]] = {}
@@ -120,17 +119,44 @@ class AdminRecords:
                     by_id.setdefault(result.dedup_id, []).append(result)
                 else:
                     by_place[result.partition, result.offset] = result
-        return pb.CancelRecordsResponse(
-            results=[
-                *(by_place[record.partition, record.offset] for record in request.records),
-                *(
-                    result
-                    for dedup_id in request.dedup_ids
-                    for result in by_id.get(dedup_id, [_not_found(dedup_id)])
-                ),
-            ]
-        )
+        results = [by_place[record.partition, record.offset] for record in request.records]
+        for dedup_id in request.dedup_ids:
+            not_found = pb.CancelResult(dedup_id=dedup_id, outcome=SETTLEMENT_OUTCOME_NOT_FOUND)
+            results += by_id.get(dedup_id, [not_found])
+        return pb.CancelRecordsResponse(results=results)
 
+    # These run on a partition's leader. The field `subscription` holds the subscription's id.
 
-def _not_found(dedup_id: str) -> pb.CancelResult:
-    return pb.CancelResult(dedup_id=dedup_id, outcome=SETTLEMENT_OUTCOME_NOT_FOUND)
+    async def _browse_here(
+        self, local: LocalReplica, request: pb.BrowseRecordsRequest
+    ) -> pb.BrowseRecordsResponse:
+        """The page tokens of the request and the response are offsets."""
+        await local.group.read_index()
+        leader = self._find(local.group_id, request.subscription)[1]
+        return await browse(local, leader.queue, PacedFilter(leader.settings()), request)
+
+    async def _cancel_here(
+        self, local: LocalReplica, request: pb.CancelRecordsRequest
+    ) -> pb.CancelRecordsResponse:
+        """Returns a result for each of `records`, and for each known one of `dedup_ids`."""
+        leader, machine = self._find(local.group_id, request.subscription)[1], local.store.machine
+        response = pb.CancelRecordsResponse()
+        for record in request.records:
+            response.results.add(partition=local.partition, offset=record.offset)
+        now_ms = local.store.stamp().log_time_ms
+        for dedup_id in request.dedup_ids:
+            known = machine.dedup.find(dedup_id.encode(), machine.settings, now_ms)
+            if known is not None:
+                response.results.add(
+                    partition=local.partition, offset=known.base_offset, dedup_id=dedup_id
+                )
+        offsets = tuple(sorted({result.offset for result in response.results}))
+        if offsets:
+            command = CancelRecords(local.store.stamp(), request.subscription, offsets)
+            reply = await propose(local, command)
+            assert isinstance(reply, RecordsCancelled), f"{reply}"
+            leader.changed()
+            outcomes = dict(zip(offsets, reply.outcomes, strict=True))
+            for result in response.results:
+                result.outcome = outcomes[result.offset]  # type: ignore[assignment]
+        return response

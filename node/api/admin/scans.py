@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -26,14 +25,6 @@ _PAGE_S = 2.0
 _LEADER_S = 2.5
 _ELECTION_S = 0.3
 _UNAVAILABLE = ("NO_LEADER", "FEATURE_NOT_ENABLED")
-
-
-@dataclass(slots=True)
-class ScanPage:
-    """Holds the answers of the partitions that one call has read."""
-
-    answers: list[own.ScanResponse]
-    next_page_token: str = ""
 
 
 async def ask_briefly(
@@ -60,20 +51,22 @@ async def scan_page(
     topic: Topic,
     operation: PartitionOperation[own.ScanRequest, own.ScanResponse],
     request: own.ScanRequest,
+    response: pb.TraceRecordResponse | pb.SummarizeDeadLettersResponse,
     *,
     partitions: Sequence[int],
     page_token: str,
     deadline: Deadline,
-) -> ScanPage:
+) -> list[own.ScanResponse]:
     """Reads partitions in the given order until a limit of `request`, which it counts down, ends.
 
-    A partition that does not answer is skipped, and its range carries the error.
+    It returns their answers, and sets `scanned` and `next_page_token` of the response. A partition
+    that does not answer is skipped, and its range carries the error.
     """
     first, position = place_of(page_token)
     if first >= len(partitions) or position > OFFSET_MAX:
         raise bad_request("page_token", "does not belong to this request")
     request.position = position
-    page, within = ScanPage([]), Deadline(min(_PAGE_S, deadline.left_s() / 2))
+    answers, within = [], Deadline(min(_PAGE_S, deadline.left_s() / 2))
     is_search = request.WhichOneof("wanted") is not None
     for index in range(first, len(partitions)):
         group_id = topic.group_ids[partitions[index]]
@@ -81,21 +74,19 @@ async def scan_page(
         if isinstance(answer, RequestRefused):
             skipped = pb.ScannedRange(partition=partitions[index], error=answer.error)
             answer = own.ScanResponse(range=skipped)
-        page.answers.append(answer)
-        scanned = answer.range
+        answers.append(answer)
+        response.scanned.append(scanned := answer.range)
         if scanned.remaining_records:
             position = scanned.first_offset if is_search else scanned.end_offset
-            page.next_page_token = place_token(index, position)
+            response.next_page_token = place_token(index, position)
             break
         request.position = 0
         request.records_max = max(0, request.records_max - scanned.scanned_records)
         request.bytes_max = max(0, request.bytes_max - answer.scanned_bytes)
         request.matches_max -= len(answer.offsets)
         has_budget = request.records_max and request.bytes_max and within.left_s()
-        is_full = len(page.answers) == PARTITIONS_PER_PAGE or (
-            is_search and not request.matches_max
-        )
+        is_full = len(answers) == PARTITIONS_PER_PAGE or (is_search and not request.matches_max)
         if index + 1 < len(partitions) and (is_full or not has_budget):
-            page.next_page_token = place_token(index + 1, 0)
+            response.next_page_token = place_token(index + 1, 0)
             break
-    return page
+    return answers

@@ -18,7 +18,6 @@ from node.api.admin.partition_views import PartitionViews
 from node.api.admin.partitions import AdminPartitions
 from node.api.admin.pending_replication import PendingReplication
 from node.api.admin.placement import AdminPlacement
-from node.api.admin.record_views import RecordViews
 from node.api.admin.records import AdminRecords
 from node.api.admin.statistics import AdminStatistics
 from node.api.admin.trace.operations import TraceOperations
@@ -92,9 +91,7 @@ class AdminService:
             views=consumer_views,
             groups=CoordinatorLocator(cluster, router),
         )
-        self.records = AdminRecords(
-            access=access, router=router, offsets=offsets, views=RecordViews(router, find_queue)
-        )
+        self.records = AdminRecords(router, access, offsets, find_queue)
         wall_ms = cluster.time.now_ms
         operations = TraceOperations(
             router, find_queue=find_queue, consumers=consumer_views, wall_ms=wall_ms

@@ -13,6 +13,7 @@ import re
 import secrets
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import NamedTuple
 
 from cluster.api import Cluster, PeerError, peer_method
@@ -109,15 +110,7 @@ class LoginStore:
         if login is None or request.end or not self._is_valid(login):
             self._logins.pop(request.digest, None)
             return pb.LoginResponse()
-        principal = login.principal
-        return pb.LoginResponse(
-            name=principal.name,
-            method=principal.method,
-            groups=principal.groups,
-            expires_at_ms=principal.expires_at_ms,
-            user_number=principal.user_number,
-            proof=principal.proof,
-        )
+        return pb.LoginResponse(**asdict(login.principal))
 
 
 def _digest(secret: str) -> bytes:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, peer_method
@@ -11,13 +9,14 @@ from cluster.interfaces import StorageError
 from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
+from node.base.work.runners import WorkPace
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import namespace_of
 from node.v1.security_pb2 import NamespaceShares
 
 MEASURE_EVERY_S = 2.0
 _SHARES = peer_method("quota.namespace_shares", Empty, NamespaceShares)
-_REPLICAS_PER_TURN = 100
+_REPLICA_US = 40
 
 
 class NamespaceUsage:
@@ -72,13 +71,11 @@ class NamespaceUsage:
                 self._shares[node_id] = shares
 
     async def _measure(self) -> NamespaceShares:
-        shares, seen = NamespaceShares(), 0
+        shares, pace = NamespaceShares(), WorkPace()
         for quota in self._catalog.storage_quotas():
             for topic in self._catalog.topics_in(quota.namespace):
                 for group_id in topic.group_ids:
-                    seen += 1
-                    if seen % _REPLICAS_PER_TURN == 0:
-                        await asyncio.sleep(0)
+                    await pace.spend(_REPLICA_US)
                     shares.stored_bytes[quota.namespace] += self._share_of(group_id)
         return shares
 

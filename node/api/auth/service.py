@@ -134,11 +134,8 @@ class SecurityAdmin:
     async def list_tokens(self, request: pb.ListTokensRequest, call: Call) -> pb.ListTokensResponse:
         await self._access.fresh(Deadline.of(call))
         tokens = self._catalog.tokens
-        ids = (
-            [token.token_id for token in self._catalog.tokens_of(self._user(request.user).name)]
-            if request.user
-            else tokens
-        )
+        user = request.user and self._user(request.user).name
+        ids = [token.token_id for token in self._catalog.tokens_of(user)] if user else tokens
         chosen, token = page(sorted(ids), str, size=request.page_size, token=request.page_token)
         return pb.ListTokensResponse(
             tokens=[messages.token_info(tokens[one]) for one in chosen], next_page_token=token

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from node.api.access.admission import Admission
 from node.api.access.rules import ADMIN_CLUSTER
-from node.api.backup.commit_holds import hold_commits
 from node.api.backup.exporter import BackupExporter
 from node.api.backup.importer import BackupImporter
-from node.messaging.transactions.holds import CommitHolds
 
 
 class BackupApi:
@@ -20,11 +16,7 @@ class BackupApi:
     """
 
     def __init__(
-        self,
-        exporter: BackupExporter,
-        importer: BackupImporter,
-        holds: CommitHolds,
-        admission: Admission,
+        self, exporter: BackupExporter, importer: BackupImporter, admission: Admission
     ) -> None:
         query, audited, rule = admission.query, admission.change, ADMIN_CLUSTER
         self.export_catalog = audited("ExportCatalog", exporter.export_catalog, rule)
@@ -32,7 +24,7 @@ class BackupApi:
         self.export_state = query("ExportState", exporter.export_state, rule)
         self.export_records = query("ExportRecords", exporter.export_records, rule)
         self.inspect_partition = query("InspectPartition", exporter.inspect_partition, rule)
-        self.hold_commits = audited("HoldCommits", partial(hold_commits, holds), rule)
+        self.hold_commits = audited("HoldCommits", exporter.hold_commits, rule)
         self.begin_restore = audited("BeginRestore", importer.begin_restore, rule)
         self.import_catalog = audited("ImportCatalog", importer.import_catalog, rule)
         self.import_partition = query("ImportPartition", importer.import_partition, rule)

@@ -115,6 +115,19 @@ class BackupExporter:
         await self._conclude_schedules(response.rows, Deadline.of(call))
         return response
 
+    async def hold_commits(
+        self, request: pb.HoldCommitsRequest, call: Call
+    ) -> pb.HoldCommitsResponse:
+        """Delays the commits of transactions. A request without a duration ends the delay."""
+        if not request.holder:
+            raise bad_request("holder", "is required")
+        holds, deadline = self._transactions.holds, Deadline.of(call)
+        if not request.duration_ms:
+            await holds.release(request.holder, deadline, was_held=request.has_coordinators)
+            return pb.HoldCommitsResponse()
+        is_held = await holds.hold(request.holder, request.duration_ms, deadline)
+        return pb.HoldCommitsResponse(has_coordinators=is_held)
+
     async def _conclude_schedules(self, rows: pb.BackupCatalog, deadline: Deadline) -> None:
         """Puts the pending schedules of committed transactions into effect in the exported rows,
         because a restored cluster cannot ask for the outcome."""
@@ -183,9 +196,7 @@ class BackupExporter:
                     size += row_bytes(row) + len(row.columns)
                     if len(page.batches) >= _PAGE_BATCHES or (size > PAGE_BYTES and page.batches):
                         return pb.ExportRecordsResponse(batches=page.SerializeToString())
-                    _add_batch(
-                        page, row, _batch(local, snapshot, row), _columns(local, snapshot, row)
-                    )
+                    _add_batch(page, local, snapshot, row)
                     offset = row.next_offset
                 if len(rows) < _SLICE_BATCHES or rows[-1].base_offset >= end:
                     # A later batch may be younger than the capture, so it cannot date this gap.
@@ -315,7 +326,9 @@ def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRo
     return columns if columns.endswith(ids) else columns + ids
 
 
-def _add_batch(page: pb.BackupBatches, row: RecordRow, batch: bytes, columns: bytes) -> None:
+def _add_batch(
+    page: pb.BackupBatches, local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow
+) -> None:
     page.batches.add(
         base_offset=row.base_offset,
         record_count=row.record_count,
@@ -323,6 +336,6 @@ def _add_batch(page: pb.BackupBatches, row: RecordRow, batch: bytes, columns: by
         created_min_ms=row.created_min_ms,
         created_max_ms=row.created_max_ms,
         features=row_features(row),
-        columns=columns,
-        batch=batch,
+        batch=_batch(local, snapshot, row),
+        columns=_columns(local, snapshot, row),
     )

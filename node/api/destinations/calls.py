@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.queue_rights import with_chosen_name
-from node.api.access.rules import CREATE_TOPIC, AccessRule, denied, missing_right
+from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC, denied, missing_right
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
@@ -66,7 +66,6 @@ from quorumq.v1.records_pb2 import Record
 
 __all__ = ["DestinationApi", "ExclusiveQueue", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
 
-T = TypeVar("T")
 
 # A subscriber that is not durable may fall this far behind.
 TOPIC_RETENTION_MS = 3_600_000
@@ -113,7 +112,6 @@ class DestinationApi:
         admission: Admission,
         *,
         dead_letters: DeadLetterRouter,
-        on_change: Callable[[Callable[[object], None]], None],
     ) -> None:
         self.directory = DestinationDirectory(
             router.catalog, queues.declarations.directory, queues.transient.directory
@@ -129,14 +127,14 @@ class DestinationApi:
             "CreateTopic", admin.topics.create_topic, CREATE_TOPIC
         )
         self._delete_topic = admission.change(
-            "DeleteTopic", self._delete_unused_topic, AccessRule(Action.DELETE, "name")
+            "DeleteTopic", self._delete_unused_topic, DELETE_TOPIC
         )
         self._admin = admin
         self._dead_letters = dead_letters
         self._named = NamedQueueApi(queues, admission)
         self._watchers: dict[Callable[[], None], None] = {}
         self._is_change_due = False
-        on_change(self._changed)
+        router.watch_catalog(self._changed)
 
     @property
     def version(self) -> int:
@@ -264,9 +262,7 @@ class DestinationApi:
     def topic_target(self, namespace: str, name: str, *, is_open: bool) -> SendTarget | None:
         """Returns None if `open_topic` has work left, unless it has just been called."""
         topic = self.directory.topic(namespace, name)
-        if topic is None or not (
-            is_open or not any(self.directory.lacking_member(namespace, name))
-        ):
+        if topic is None or (not is_open and any(self.directory.lacking_member(namespace, name))):
             return None
         return self._topic_target(namespace, topic)
 
@@ -284,11 +280,8 @@ class DestinationApi:
     async def open_queue(self, name: str, context: RequestContext) -> NamedQueue:
         if (queue := await self.find_queue(name, context)) is not None:
             return queue
-        key = context.queue_key(name)
-        declare = partial(self._declare, name, _queue_spec(name, context), context)
-        return await self._change(
-            "DeclareQueue", key, [Permission(Action.ADMIN, key)], context, declare
-        )
+        needed = [Permission(Action.ADMIN, context.queue_key(name))]
+        return await self._declare_audited(name, _queue_spec(name, context), needed, context)
 
     async def open_dead_letter_queue(self, context: RequestContext) -> None:
         """Needs no right, as the broker uses this queue on its own account."""
@@ -318,13 +311,8 @@ class DestinationApi:
                 topics=tuple(self._allowed_part(one, context) for one in subscriber.topics),
             )
             spec = _subscriber_spec(allowed, "" if subscriber.has_members else topic, start)
-            queue = await self._change(
-                "DeclareQueue",
-                context.queue_key(subscriber.name),
-                self._subscriber_rights(subscriber, context),
-                context,
-                partial(self._declare, subscriber.name, spec, context),
-            )
+            needed = self._subscriber_rights(subscriber, context)
+            queue = await self._declare_audited(subscriber.name, spec, needed, context)
         await self.add_members(subscriber.name, context)
         return queue
 
@@ -383,7 +371,8 @@ class DestinationApi:
 
         key = context.queue_key(subscriber.name)
         needed = [replace(one, alias=key) for one in self._subscriber_rights(subscriber, context)]
-        await self._change("DeleteQueue", key, needed, context, run)
+        audited = AuditedQueue(name=key)
+        await self._admission.run_change("DeleteQueue", context, audited, lambda: needed, run)
 
     # --- resources of a connection ---------------------------------------------------------------
 
@@ -402,9 +391,8 @@ class DestinationApi:
             await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
             config = QueueConfig(priority_max=PRIORITY_MAX, message_groups=True)
             for _ in range(_ATTEMPTS_MAX):
-                if (
-                    queue := await self._queues.hold(key, name, config, owner, context)
-                ) is not None:
+                queue = await self._queues.hold(key, name, config, owner, context)
+                if queue is not None:
                     queue.resource = ""  # No ACL entry can name it in advance.
                     if takes_messages:
                         await self._routing.barrier.spread()
@@ -422,7 +410,7 @@ class DestinationApi:
 
     # --- internals -------------------------------------------------------------------------------
 
-    def _changed(self, _changes: object) -> None:
+    def _changed(self) -> None:
         if self._watchers and not self._is_change_due:
             self._is_change_due = True
             asyncio.get_running_loop().call_soon(self._notify)
@@ -463,16 +451,12 @@ class DestinationApi:
             key == DEAD_LETTER_QUEUE and self.directory.queue(namespace, DEAD_LETTER_QUEUE) is None
         )
 
-    async def _change(
-        self,
-        operation: str,
-        key: str,
-        needed: Iterable[Permission],
-        context: RequestContext,
-        run: Callable[[], Awaitable[T]],
-    ) -> T:
-        audited = AuditedQueue(name=key)
-        return await self._admission.run_change(operation, context, audited, lambda: needed, run)
+    async def _declare_audited(
+        self, name: str, spec: QueueSpec, needed: list[Permission], context: RequestContext
+    ) -> NamedQueue:
+        entry = AuditedQueue(name=context.queue_key(name))
+        run = partial(self._declare, name, spec, context)
+        return await self._admission.run_change("DeclareQueue", context, entry, lambda: needed, run)
 
     async def _declare(self, name: str, spec: QueueSpec, context: RequestContext) -> NamedQueue:
         """Returns the queue of this name, even if another caller has chosen its settings."""
@@ -567,10 +551,8 @@ def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfi
 
 
 def _queue_spec(name: str, context: RequestContext) -> QueueSpec:
-    config, spare = (
-        _subscription_config(name, has_groups=True),
-        context.queue_key(name + QUEUE_SUFFIX),
-    )
+    config = _subscription_config(name, has_groups=True)
+    spare = context.queue_key(name + QUEUE_SUFFIX)
     return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)
 
 

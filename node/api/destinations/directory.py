@@ -40,11 +40,8 @@ def literal_start(pattern: str) -> str:
 def with_further_word(pattern: str) -> str:
     """Turns `a.>`, which also matches `a` itself, into `a.*.>`. Other patterns stay as they are."""
     start = literal_start(pattern)
-    return (
-        f"{start}*.>"
-        if start.endswith(".") and pattern[len(start) :].startswith(">") and is_pattern(pattern)
-        else pattern
-    )
+    matches_start = start.endswith(".") and pattern.startswith(start + ">") and is_pattern(pattern)
+    return f"{start}*.>" if matches_start else pattern
 
 
 def matches(pattern: str, name: str) -> bool:

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 
+from google.protobuf.message import Message
+
 from node.api.access.exchange_rights import describe_right, exchange_right
 from node.api.auth.permissions import Action
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
@@ -49,13 +51,8 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
             "config.type", "must be DIRECT, FANOUT, TOPIC, HEADERS or CONSISTENT_HASH"
         )
     _check_hash_settings(config)
-    alternate, default_alternate = (
-        (checked_text(f"config.{field}", getattr(config, field)),) if is_set else ()
-        for field, is_set in (
-            ("alternate_exchange", config.HasField("alternate_exchange")),
-            ("default_alternate_exchange", config.HasField("default_alternate_exchange")),
-        )
-    )
+    alternate = _optional_name(config, "alternate_exchange")
+    default_alternate = _optional_name(config, "default_alternate_exchange")
     return StoredExchange(
         namespace=context.resolve_namespace(request.namespace),
         name=checked_text("name", request.name),
@@ -69,6 +66,12 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
         hash_header=checked_text("config.hash_header", config.hash_header),
         hash_property=config.hash_property,
     )
+
+
+def _optional_name(config: Message, field: str) -> tuple[str, ...]:
+    """Returns the stored form of an optional exchange name, in which the empty name is valid."""
+    name = checked_text(f"config.{field}", getattr(config, field))
+    return (name,) if config.HasField(field) else ()
 
 
 def _check_hash_settings(config: pb.ExchangeConfig) -> None:

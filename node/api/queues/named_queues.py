@@ -132,10 +132,8 @@ class NamedQueueApi:
         request: pb.DeclareQueueRequest,
         context: RequestContext,
     ) -> pb.DeclareQueueResponse:
-        key, check = (
-            context.queue_key(request.name, request.namespace),
-            partial(require_on_queue, Action.ADMIN, context),
-        )
+        key = context.queue_key(request.name, request.namespace)
+        check = partial(require_on_queue, Action.ADMIN, context)
         spec = spec_of(request) if is_server_named else with_chosen_name(key, spec_of(request))
         return await self._service.declare(
             key, request.name, spec, context, owner=owner, check=check

@@ -17,7 +17,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.redis_streams.removal import authorize_removal, remove
 from node.base.rpc.call import HOLD_S, Deadline
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.redis_groups.proposer import READ_ENTRIES_MAX
 from node.delivery.redis_groups.service import (
     REPLY_BYTES_MAX,
@@ -116,9 +116,8 @@ class StreamGroupApi:
             await self._authorize(ticket, ref, Action.CONSUME)
             topic = await self._access.topic(context.qualify(ref.topic), None, deadline)
             group_id = self._router.group_id(topic, ref.partition)
-            if (
-                row := self._access.catalog.subscription_by_name(topic.number, ref.name)
-            ) is not None:
+            row = self._access.catalog.subscription_by_name(topic.number, ref.name)
+            if row is not None:
                 known = own.GroupInfoRequest(subscription_ids=[row.subscription_id])
                 if row.kind is not SubscriptionKind.QUEUE:
                     return False
@@ -143,12 +142,9 @@ class StreamGroupApi:
         if id_of(step.id):
             if topic.partitions == 1:  # The id means nothing in other partitions.
                 request.start.offset = step.position
-            try:
+            with ignoring("OFFSET_OUT_OF_RANGE"):  # It was trimmed meanwhile.
                 await self._admin.create_subscription(request, context)
                 return
-            except RequestRefused as refused:
-                if refused.reason != "OFFSET_OUT_OF_RANGE":  # It was trimmed meanwhile.
-                    raise
         request.start.earliest.SetInParent()
         await self._admin.create_subscription(request, context)
 

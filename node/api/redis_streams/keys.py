@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import CREATE_TOPIC, AccessRule
+from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC
 from node.api.admin.service import AdminService
-from node.api.auth.permissions import Action
 from node.api.context import RequestContext
 from node.api.topics.topology import TopologyApi
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.topics.model import Topic
 from node.v1 import definitions_pb2 as own
@@ -40,11 +39,9 @@ class StreamKeysApi:
         self._topology = topology
         self._definitions = service.definitions
         self._create = admission.change(
-            "CreateTopic", service.definitions.define_stream, CREATE_TOPIC
+            "CreateTopic", self._definitions.define_stream, CREATE_TOPIC
         )
-        self._delete = admission.change(
-            "DeleteTopic", service.topics.delete_topic, AccessRule(Action.DELETE, "name")
-        )
+        self._delete = admission.change("DeleteTopic", service.topics.delete_topic, DELETE_TOPIC)
 
     async def ensure_version(self) -> None:
         """Precedes each use of a key. It also makes deletions wait for this node."""
@@ -89,13 +86,10 @@ class StreamKeysApi:
     async def delete(self, topic: Topic, context: RequestContext) -> bool:
         """Returns False if another client has deleted it already."""
         request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
-        is_deleted = True
-        try:
+        is_deleted = False
+        with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
             await self._delete(request, context)
-        except RequestRefused as refused:
-            if refused.reason not in ("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
-                raise
-            is_deleted = False
+            is_deleted = True
         # Otherwise, another node could add the next entry to the deleted topic.
         await self._barrier.spread()
         return is_deleted

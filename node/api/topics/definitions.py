@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import ADMIN_CLUSTER, CREATE_TOPIC, AccessRule
+from node.api.access.rules import ADMIN_CLUSTER, CREATE_TOPIC, DESCRIBE_CLUSTER, AccessRule
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
+from node.base.work.runners import WorkPace
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
 from node.v1 import definitions_pb2 as own
 
 __all__ = ["DefinitionsApi", "LocalStorage", "kafka_configs_of"]
 
 _CONFIGURE_TOPIC = AccessRule(Action.ALTER_CONFIGS, "name")
-_DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
-_PARTITIONS_PER_TURN = 200
+_PARTITION_US = 20
 
 
 class LocalStorage(NamedTuple):
@@ -51,15 +50,13 @@ class DefinitionsApi:
         await self._require(operation, context, ADMIN_CLUSTER)
 
     async def local_storage(self, context: RequestContext) -> LocalStorage:
-        await self._require("DescribeLogDirs", context, _DESCRIBE_CLUSTER)
-        found, work = {}, 0
+        await self._require("DescribeLogDirs", context, DESCRIBE_CLUSTER)
+        found, pace = {}, WorkPace()
         with AS_REFUSALS:
             for topic in list(self._admission.catalog.topics()):
                 if context.may_list(topic.name):
                     found[topic.name] = self._placement.local_bytes(topic)
-                if (work := work + topic.partitions) >= _PARTITIONS_PER_TURN:
-                    work = 0
-                    await asyncio.sleep(0)
+                await pace.spend(topic.partitions * _PARTITION_US)
             disk = self._placement.disk
             return LocalStorage(disk.total_bytes, disk.free_bytes, found)
 

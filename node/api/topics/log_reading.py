@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import READ_TOPIC, AccessRule
+from node.api.access.rules import DESCRIBE_OFFSETS, READ_TOPIC
 from node.api.access.ticket import Ticket
-from node.api.auth.permissions import Action
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
@@ -22,7 +21,6 @@ from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-_DESCRIBE = AccessRule(Action.DESCRIBE, via_subscription=True)
 _STEP_PARTITIONS = 500
 
 
@@ -39,7 +37,9 @@ class LogReadingApi:
         self._service = service
         self._router = router
         self._admission = admission
-        self.newest_created = admission.query("ListOffsets", newest.newest_created, _DESCRIBE)
+        self.newest_created = admission.query(
+            "ListOffsets", newest.newest_created, DESCRIBE_OFFSETS
+        )
 
     async def wait(
         self,

@@ -8,7 +8,7 @@ from functools import partial
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import AUTHENTICATED, CONSUME, PRODUCE, Rule, missing_right
+from node.api.access.rules import AUTHENTICATED, CONSUME, PRODUCE, missing_right, receipt_rule
 from node.api.access.ticket import Ticket
 from node.api.access.transaction_callers import (
     auditing_denial,
@@ -27,10 +27,11 @@ from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, Refused
 from node.api.transactions.fenced import FencedTransactionApi, ProducerEpoch
 from node.base.background.timing import QUICK_RETRY_S
 from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
-from node.base.rpc.call import Call, Deadline
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.delivery.service import ConsumeService
 from node.messaging.transactions.inspection import Found
 from node.messaging.transactions.service import TransactionService
 from node.messaging.transactions.steps import TIMEOUT_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
@@ -45,7 +46,6 @@ STEP_ITEMS_MAX = 20_000
 SESSION_BYTES_MAX = 64
 
 
-AckResolver = Callable[[AckRequest, Call], Awaitable[Rule]]
 _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
 
 _CHECKED_AT_ONCE = 250  # A message with a reply address has to be parsed.
@@ -61,14 +61,14 @@ class TransactionApi:
         self,
         service: TransactionService,
         routing: RoutingApi,
-        resolve_acks: AckResolver,
+        consume: ConsumeService,
         admission: Admission,
         usage: NamespaceUsage,
     ) -> None:
         self._service = service
         self._inspector = service.inspector
         self._routing = routing
-        self._resolve_acks = resolve_acks
+        self._consume = consume
         self._admission = admission
         self._usage = usage
         # These are the idle sessions of buffered transactions, each with its last number.
@@ -227,7 +227,8 @@ class TransactionApi:
                 admission.quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
                 await admission.authorize_replies(ticket, records.topic, batch)
         for acks in step.acks:
-            rule = await self._resolve_acks(acks, context)
+            rule = CONSUME if acks.topic else receipt_rule
+            await self._consume.resolve_receipts(acks, context)
             await admission.authorize(ticket, acks, rule, admission.reply_rule.of_settlements)
         for positions in step.positions:
             await admission.authorize(ticket, positions, CONSUME)

@@ -75,11 +75,8 @@ class _Completion:
 
     def fail(self, place: int, failure: RequestRefused) -> None:
         """Keeps a failure that is worth a retry in preference to a final one."""
-        if (
-            self.failures[place] is None
-            or failure.error.retriable
-            or not failure.error.outcome_known
-        ):
+        is_worth_retry = failure.error.retriable or not failure.error.outcome_known
+        if self.failures[place] is None or is_worth_retry:
             self.failures[place] = failure
 
     def report(self, place: int, storage_id: str | None, refused: RequestRefused) -> None:

@@ -11,7 +11,7 @@ from node.base.records.origin import exchange_field
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps
-from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
+from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.directory import (
     TransientDirectory,
     TransientTarget,
@@ -109,9 +109,12 @@ _HEADERS_PER_STEP, _HEADER_US = 100, 5
 class _Message:
     """Gives exchanges the parts of a message, and notes whether they read more than its keys."""
 
-    __slots__ = ("_headers", "_pairs", "_record", "is_cacheable", "keys")
+    __slots__ = ("_headers", "_pairs", "_record", "budget", "is_cacheable", "keys")
 
-    def __init__(self, keys: Sequence[str], headers: Headers, record: LazyRecord) -> None:
+    def __init__(
+        self, keys: Sequence[str], headers: Headers, record: LazyRecord, steps_max: float
+    ) -> None:
+        self.budget = StepBudget(steps_max)
         self.keys = tuple(dict.fromkeys(keys))
         self.is_cacheable = True
         self._headers = headers
@@ -170,7 +173,7 @@ class ExchangeRouter:
         Raises NotQuick if the route takes more work than may be done at once.
         """
         return self.cached(namespace, exchange, keys) or self._work.quickly(
-            self._route(namespace, exchange, keys, _Message(keys, headers, record), math.inf)
+            self._route(namespace, exchange, keys, _Message(keys, headers, record, math.inf))
         )
 
     async def resolve(
@@ -184,21 +187,16 @@ class ExchangeRouter:
     ) -> Route | None:
         """Does the same for any route, as the work budget allows. Raises TooManySteps."""
         return self.cached(namespace, exchange, keys) or await self._work.run(
-            self._route(namespace, exchange, keys, _Message(keys, headers, record), steps_max)
+            self._route(namespace, exchange, keys, _Message(keys, headers, record, steps_max))
         )
 
     def _route(
-        self,
-        namespace: str,
-        exchange: str,
-        keys: tuple[str, ...],
-        message: _Message,
-        steps_max: float,
+        self, namespace: str, exchange: str, keys: tuple[str, ...], message: _Message
     ) -> Steps[Route | None]:
         version = self._catalog.version
         if (first := self._catalog.exchange(namespace, exchange)) is None:
             return None
-        queues = yield from self._walk(first, message, StepBudget(steps_max))
+        queues = yield from self._walk(first, message)
         route = Route(first, queues)
         if version != self._catalog.version:
             return route
@@ -213,8 +211,8 @@ class ExchangeRouter:
 
     def queue(self, key: str) -> RoutedQueue | None:
         """Returns the replicated or in-memory queue that has this key."""
-        if (replicated := self._queues.get(key)) is not None:
-            return _replicated(replicated)
+        if (queue := self._queues.get(key)) is not None:
+            return RoutedQueue(queue.name, queue.topic, queue.subscription, queue.topic_id)
         if (transient := self._transient.get(key)) is not None:
             return RoutedQueue(transient.name, key, target=transient)
         return None
@@ -223,18 +221,16 @@ class ExchangeRouter:
         self._version, self._cached_items = self._catalog.version, 0
         self._routes.clear()
 
-    def _walk(
-        self, first: StoredExchange, message: _Message, budget: StepBudget
-    ) -> Steps[list[RoutedQueue]]:
+    def _walk(self, first: StoredExchange, message: _Message) -> Steps[list[RoutedQueue]]:
         """Visits each exchange once, which ends cycles, and lists each queue once.
 
         Delayed exchanges are left for last, so that a path without a delay takes precedence.
         """
         found, seen = dict[str, RoutedQueue | None](), {first.name}
         postponed: list[StoredExchange] = []
-        yield from self._follow([first], message, budget, found, seen, postponed)
+        yield from self._follow([first], message, found, seen, postponed)
         prompt = len(found)
-        yield from self._follow(postponed, message, budget, found, seen, None)
+        yield from self._follow(postponed, message, found, seen, None)
         return [
             queue if place < prompt else replace(queue, is_delayed=True)
             for place, queue in enumerate(found.values())
@@ -245,7 +241,6 @@ class ExchangeRouter:
         self,
         exchanges: list[StoredExchange],
         message: _Message,
-        budget: StepBudget,
         found: dict[str, RoutedQueue | None],
         seen: set[str],
         postponed: list[StoredExchange] | None,
@@ -263,7 +258,7 @@ class ExchangeRouter:
                     found[key] = queue
                     yield _QUEUE_US
                 continue
-            bindings = yield from self._matching(exchange, message, budget)
+            bindings = yield from self._matching(exchange, message)
             following = [] if bindings else [*(exchange.alternate or exchange.default_alternate)]
             for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
@@ -289,7 +284,7 @@ class ExchangeRouter:
         return key, queue
 
     def _matching(
-        self, exchange: StoredExchange, message: _Message, budget: StepBudget
+        self, exchange: StoredExchange, message: _Message
     ) -> Steps[Sequence[StoredBinding]]:
         source = exchange.namespace, exchange.name
         bindings = self._catalog.bindings_from(*source)
@@ -305,7 +300,7 @@ class ExchangeRouter:
             return (yield from matcher.match((yield from message.pairs())))
         if isinstance(matcher, HashMatcher):
             return (yield from matcher.match(message.hashed_by(exchange)))
-        return (yield from matcher.match(message.keys, budget))
+        return (yield from matcher.match(message.keys, message.budget))
 
 
 def resource_of(namespace: str, name: str) -> str:
@@ -314,7 +309,3 @@ def resource_of(namespace: str, name: str) -> str:
     Raises RequestRefused BAD_NAME.
     """
     return f"{namespace}/{escape(name)}"
-
-
-def _replicated(queue: NamedQueue) -> RoutedQueue:
-    return RoutedQueue(queue.name, queue.topic, queue.subscription, queue.topic_id)

@@ -111,11 +111,8 @@ class RoutingTopology:
                 raise RequestRefused("OPERATION_CONFLICT", text, violations=[("if_unused", text)])
             return r.DropExchange(number=row.number, if_unused=if_unused)
 
-        if (
-            if_unused
-            or (first := catalog.exchange(namespace, name)) is None
-            or not _part(bindings())
-        ):
+        first = catalog.exchange(namespace, name)
+        if if_unused or first is None or not _part(bindings()):
             return await self._change(make, deadline) > 0
 
         def exists() -> bool:

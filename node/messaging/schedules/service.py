@@ -228,15 +228,10 @@ class ScheduleService:
             scopes.append((principal, "_per_principal", 2, own))
         for owner, suffix, divisor, counted in scopes:
             size = stored.ByteSize() + sum(len(one.row.value) for one in counted)
+            count_max, bytes_max = SCHEDULES_MAX // divisor, SCHEDULES_BYTES_MAX // divisor
             for name, unit, used, limit, step in (
-                ("schedules", "schedules", len(counted) + 1, SCHEDULES_MAX // divisor, 1),
-                (
-                    "schedule_bytes",
-                    "bytes of schedules",
-                    size,
-                    SCHEDULES_BYTES_MAX // divisor,
-                    OBJECT_BYTES_MAX,
-                ),
+                ("schedules", "schedules", len(counted) + 1, count_max, 1),
+                ("schedule_bytes", "bytes of schedules", size, bytes_max, OBJECT_BYTES_MAX),
             ):
                 if used > limit:
                     text = f"{owner} may have {limit} {unit}: cancel some"

@@ -68,9 +68,8 @@ class StepPlanner:
             if number:
                 await asyncio.sleep(0)
             await self._add_records(work, records, f"records[{number}]", deadline)
-            if (
-                work.size > _EXPANDED_BYTES_MAX
-            ):  # Dividing a batch among partitions decompresses it.
+            # Dividing a batch among partitions decompresses it.
+            if work.size > _EXPANDED_BYTES_MAX:
                 text = f"the batches of a step may have {_EXPANDED_BYTES_MAX} bytes decompressed"
                 raise RequestRefused("BATCH_TOO_LARGE", text)
         if messages:

@@ -253,9 +253,8 @@ class StepRunner:
             work, attempt.stale = await self._planner.replan(attempt.stale, attempt.deadline), []
             begin = attempt.command.begin_step
             begin.participants[:], begin.is_delegated = work.partitions, False
-            if (
-                await self._coordinators.ask(attempt.command, attempt.deadline)
-            ).verdict != rows.RUN:
+            reply = await self._coordinators.ask(attempt.command, attempt.deadline)
+            if reply.verdict != rows.RUN:
                 return  # The transaction has been aborted, as the report will find.
 
     async def _write(self, attempt: _Attempt, group_id: int, work: PartitionWork) -> None:

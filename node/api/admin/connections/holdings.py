@@ -45,9 +45,8 @@ class Holdings:
         """
         places: dict[_Place, list[PulledLease]] = {}
         streams: dict[str, dict[OpenStream, int]] = {}  # by subscription id
-        async for client in PacedItems(
-            (one for one in clients if one.leases or one.streams), _CONNECTIONS_PER_TURN
-        ):
+        holders = (one for one in clients if one.leases or one.streams)
+        async for client in PacedItems(holders, _CONNECTIONS_PER_TURN):
             _group(client.leases or (), places)
             for one in client.streams:
                 if one.queue is not None and (one.held or one.counted_at != client.delivered):

@@ -96,18 +96,17 @@ class AdminTraces:
                 found := await self._look_up(topic, partitions, scan, response, deadline)
             ):
                 return found
-        page = await scan_page(
+        answers = await scan_page(
             self._router,
             topic,
             self._operations.search,
             scan,
+            response,
             partitions=partitions,
             page_token=request.page_token,
             deadline=deadline,
         )
-        response.scanned.extend(answer.range for answer in page.answers)
-        response.next_page_token = page.next_page_token
-        return [(one.range.partition, offset) for one in page.answers for offset in one.offsets]
+        return [(one.range.partition, offset) for one in answers for offset in one.offsets]
 
     async def _look_up(
         self,

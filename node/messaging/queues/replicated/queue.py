@@ -39,6 +39,8 @@ _GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
 # A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
 _LAST_COUNT_S = 5.0
 
+_Counting = PartitionOperation[CountQueueRequest, pb.QueueInfo]
+
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedServices:
@@ -102,17 +104,22 @@ class ReplicatedQueue:
 
     def settings(self) -> pb.QueueInfo:
         """Describes the queue without its counts."""
-        return _info_of(self._row)
+        config = self._row.subscription_config
+        return pb.QueueInfo(
+            name=self.name,
+            namespace=namespace_of(self.key),
+            config=config_of(config),
+            policy=config.policy if config.HasField("policy") else None,
+            topic=self._row.topic,
+            subscription=self.subscription,
+        )
 
     async def count(
         self, call: Call, deadline: Deadline, *, renew: bool, is_poll: bool = False
     ) -> pb.QueueInfo | None:
         """Asks the leaders, which first delete the queue if it is no longer wanted."""
-        request = CountQueueRequest(
-            subscription_id=self._row.subscription_id, renew=renew, is_poll=is_poll
-        )
-        counts = await self._ask(self._services.views.count, request, call, deadline)
-        return None if counts is None else _with_counts(self._row, counts)
+        request = CountQueueRequest(renew=renew, is_poll=is_poll)
+        return await self._counted(self._services.views.count, request, call, deadline)
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
         if renew:  # Monitoring must not interrupt the leasing ahead.
@@ -122,7 +129,7 @@ class ReplicatedQueue:
     async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
         row = self._row
         if spec.config is None and not self._may_be_unwanted():
-            return _info_of(row)
+            return self.settings()
         # This comes first, because an abandoned queue's settings are no obstacle.
         info = await self._review(self._services.views.claim, call, renew=True)
         if info is None or spec.config is None:
@@ -145,7 +152,7 @@ class ReplicatedQueue:
 
     async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
         """Checks the conditions just before the deletion, but not in the same step."""
-        info: pb.QueueInfo | None = _info_of(self._row)
+        info: pb.QueueInfo | None = self.settings()
         if is_conditional := request.if_unused or request.if_empty:
             info = await self._finish(call, Deadline.of(call))
         else:
@@ -176,22 +183,17 @@ class ReplicatedQueue:
                 await self._review(self._services.views.release, BrokerCall(), renew=False)
 
     async def _review(
-        self,
-        operation: PartitionOperation[CountQueueRequest, pb.QueueInfo],
-        call: Call,
-        *,
-        renew: bool,
+        self, operation: _Counting, call: Call, *, renew: bool
     ) -> pb.QueueInfo | None:
         """Returns the counts, or None once no node routes to the deleted queue."""
         services = self._services
         is_known = services.router.catalog.counters.machine_version >= features.CLAIMS
         if not (is_known and self._row.subscription_config.declared.auto_delete):
             operation = services.views.count
-        request = CountQueueRequest(subscription_id=self._row.subscription_id, renew=renew)
-        if (counts := await self._ask(operation, request, call, Deadline.of(call))) is None:
+        request = CountQueueRequest(renew=renew)
+        if (info := await self._counted(operation, request, call, Deadline.of(call))) is None:
             await services.spread()
-            return None
-        return _with_counts(self._row, counts)
+        return info
 
     def _may_be_unwanted(self) -> bool:
         config = effective_config(self._row.subscription_config)
@@ -216,9 +218,18 @@ class ReplicatedQueue:
                 await self._quiesce()
         except TimeoutError:
             raise RequestRefused("NO_LEADER", "the queue's leader has not answered") from None
-        request = CountQueueRequest(subscription_id=self._row.subscription_id)
-        counts = await self._ask(self._services.views.finish, request, call, deadline)
-        return None if counts is None else _with_counts(self._row, counts)
+        return await self._counted(self._services.views.finish, CountQueueRequest(), call, deadline)
+
+    async def _counted(
+        self, operation: _Counting, request: CountQueueRequest, call: Call, deadline: Deadline
+    ) -> pb.QueueInfo | None:
+        """Returns the settings with the total counts, or None if the queue has been deleted."""
+        request.subscription_id = self._row.subscription_id
+        if (counts := await self._ask(operation, request, call, deadline)) is None:
+            return None
+        info = self.settings()
+        info.MergeFrom(total_counts(counts))
+        return info
 
     async def _ask(
         self, operation: PartitionOperation[Q, R], request: Q, call: Call, deadline: Deadline
@@ -240,24 +251,6 @@ class ReplicatedQueue:
         return answers
 
 
-def _info_of(queue: NamedQueue) -> pb.QueueInfo:
-    subscription = queue.subscription_config
-    return pb.QueueInfo(
-        name=queue.name,
-        namespace=namespace_of(queue.key),
-        config=config_of(subscription),
-        policy=subscription.policy if subscription.HasField("policy") else None,
-        topic=queue.topic,
-        subscription=queue.subscription,
-    )
-
-
-def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
-    info = _info_of(queue)
-    info.MergeFrom(total_counts(partitions))
-    return info
-
-
 def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
     """Returns only the counts of a queue, given those of its partitions or members."""
     info = pb.QueueInfo()
@@ -272,10 +265,8 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
     info.consumers = max(one.consumers for one in parts)
     if all(one.HasField("activity") for one in parts):
         for name in ("published", "delivered", "acknowledged"):
-            meter, shares = (
-                getattr(info.activity, name),
-                [getattr(p.activity, name) for p in parts],
-            )
+            meter = getattr(info.activity, name)
+            shares = [getattr(one.activity, name) for one in parts]
             meter.total = sum(share.total for share in shares)
             meter.per_second = sum(share.per_second for share in shares)
     return info
