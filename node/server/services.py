@@ -66,7 +66,7 @@ from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
 from node.log.produce.producers import ProducerService
 from node.log.produce.publisher import Publisher
-from node.log.produce.send_queue import Pace
+from node.log.produce.send_queue import Pace, SendContext
 from node.log.produce.service import ProduceLimits, ProduceService
 from node.log.produce.unary import UnaryProduce
 from node.log.read.fetch import FetchService
@@ -202,18 +202,17 @@ class Services:
     def _build_producing(self, channels: NodeChannels, pace: Pace) -> None:
         router, engine, options = self._router, self._cluster.platform.engine, self._options
         self._links = Links(channels=channels, tasks=self._tasks)
-        self._producing = ProduceService(
+        sending = SendContext(
             router=router,
             links=self._links,
             engine=engine,
             disk=self._disk,
             counters=self._counters,
-            random=self._random,
-            limits=options.produce,
             queue_bytes_max=options.queue_bytes_max,
             gate=self._gate,
             pace=pace,
         )
+        self._producing = ProduceService(sending, self._random, options.produce)
         self._publisher = Publisher(
             router=router,
             produce=self._producing,
@@ -224,7 +223,7 @@ class Services:
             bytes_max=options.produce.node_bytes_max,
             partition_bytes_max=options.queue_bytes_max,
         )
-        leader = RedisStreamLeader(router, self._producing, engine, self._disk, self._counters)
+        leader = RedisStreamLeader(self._producing.node)
         self._entries = RedisStreamService(router, leader, self._random, self._tasks)
 
     def _build_admin(self) -> None:

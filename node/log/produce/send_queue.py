@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from cluster.api import Leadership, ProposalLost, ProposalOutcomeUnknown, RaftRefused
@@ -55,33 +55,31 @@ _PROVES_NOT_STORED = frozenset(
 )
 
 
+@dataclass(frozen=True, slots=True)
+class SendContext:
+    """Holds the services of a node that all its send queues use, and the limit of each queue."""
+
+    router: PartitionRouter
+    links: Links
+    engine: Engine
+    disk: DiskRoom
+    counters: NodeCounters
+    queue_bytes_max: int
+    gate: AppendGate
+    pace: Pace
+
+
 class SendQueue:
     """`budget` counts the unfinished batches. `became_idle` is called when the queue is empty and
     can be discarded."""
 
     def __init__(
-        self,
-        group_id: int,
-        *,
-        router: PartitionRouter,
-        links: Links,
-        engine: Engine,
-        disk: DiskRoom,
-        counters: NodeCounters,
-        bytes_max: int,
-        became_idle: Callable[[SendQueue], None],
-        gate: AppendGate,
-        pace: Pace,
+        self, group_id: int, node: SendContext, became_idle: Callable[[SendQueue], None]
     ) -> None:
-        self._pace = pace
-        self._gate = gate
         self.group_id = group_id
-        self.budget = Budget(bytes_max=bytes_max)
-        self._router = router
-        self._links = links
-        self._engine = engine
-        self._disk = disk
-        self._counters = counters
+        self.budget = Budget(bytes_max=node.queue_bytes_max)
+        self._node = node
+        self._router = node.router
         self._became_idle = became_idle
         self._queued: OrderedDict[ProducedBatch, None] = OrderedDict()
         # These are in the order of sending. A batch that awaits a retry stays here as QUEUED until
@@ -106,7 +104,7 @@ class SendQueue:
         self.budget.take(batch.size)
         self._queued[batch] = None
         if self._is_leaderless:
-            self._counters.held_requests += 1
+            self._node.counters.held_requests += 1
         if self._expiry is None or batch.answer_by < self._expiry_at:
             self._expire_at(batch.answer_by)
         self.pump()
@@ -210,7 +208,7 @@ class SendQueue:
             # A forwarded batch waits here if this node is elected but not yet ready to serve.
             if not self._is_leaderless:
                 self._is_leaderless = True
-                self._counters.held_requests += len(self._queued)
+                self._node.counters.held_requests += len(self._queued)
             return False
         self._is_leaderless = False
         if leadership[0] != node_id:
@@ -249,11 +247,11 @@ class SendQueue:
 
     def _propose(self, local: LocalReplica, batch: ProducedBatch) -> bool:
         try:
-            self._router.refuse_if_full(local, disk_full=self._disk.full)
+            self._router.refuse_if_full(local, disk_full=self._node.disk.full)
         except RequestRefused as refused:
             self._fail(batch, refused.error)
             return True
-        if self._engine.pressure >= 1.0:
+        if self._node.engine.pressure >= 1.0:
             self._retry_soon()  # The budgets fill up meanwhile, which slows the producers.
             return False
         if batch.append is None or batch.checked is not None:
@@ -263,7 +261,7 @@ class SendQueue:
             )
             if (checked := batch.checked) is None:
                 checked = batch.checked = Checked()
-                self._pace(self._check(batch, checked, version))
+                self._node.pace(self._check(batch, checked, version))
             if not checked.is_done:
                 checked.is_awaited = True
                 return False
@@ -293,7 +291,7 @@ class SendQueue:
         append, term = batch.append, local.store.leader_term
         append.stamp, append.partition_epoch = local.store.stamp(), batch.partition_epoch
         try:
-            if not self._gate(local, append):
+            if not self._node.gate(local, append):
                 self._retry_soon()
                 return False
         except RequestRefused as refused:
@@ -366,16 +364,15 @@ class SendQueue:
             self._in_doubt(batch, str(error))
         self.pump()
 
-    # --- forwarding to another node
-    # ------------------------------------------------------------------
+    # --- forwarding to another node --------------------------------------------------------------
 
     def _forward(self, leadership: Leadership, batch: ProducedBatch) -> bool:
-        link = self._links.to(leadership[0])
+        link = self._node.links.to(leadership[0])
         if link is None or link.is_full:
             self._retry_soon()
             return False
         attempt = self._begin_attempt(batch, leadership)
-        self._counters.forwarded_requests += 1
+        self._node.counters.forwarded_requests += 1
         answered = partial(self._forwarded, batch, attempt)
         link.send(batch.request(), batch.size, leadership[1], answered)
         return True
@@ -412,8 +409,7 @@ class SendQueue:
                 self._finish(batch, result)
         self.pump()
 
-    # --- outcomes of an attempt
-    # ----------------------------------------------------------------------
+    # --- outcomes of an attempt ------------------------------------------------------------------
 
     def _requeue(self, batch: ProducedBatch) -> None:
         """Schedules a retry. The attempt must have failed for certain, or be safe to repeat."""
@@ -475,7 +471,7 @@ class SendQueue:
         self._finish(batch, self._failure(batch, error))
 
     def _stored(self, batch: ProducedBatch, reply: Appended | AppendedInPart) -> None:
-        append, counters = batch.append, self._counters
+        append, counters = batch.append, self._node.counters
         assert append is not None
         counters.produce_requests += 1
         counters.produce_seconds.observe(self._loop.time() - batch.begun_at)
@@ -493,7 +489,7 @@ class SendQueue:
         self, batch: ProducedBatch, append: commands.Append, reply: Appended | AppendedInPart
     ) -> tuple[wire.ProduceResponse, int]:
         """Returns the answer to a batch with dedup ids, and how many of its records are new."""
-        counters = self._counters
+        counters = self._node.counters
         runs = reply.runs if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
         ids = append.dedup_ids or (append.dedup_id,)
         places, responses, first, stored = [], [], 0, 0

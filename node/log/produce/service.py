@@ -14,11 +14,9 @@ from typing import Final, TypeVar
 
 from cluster import features
 from cluster.api import RandomSource
-from cluster.interfaces import Engine
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.config import default_of
-from node.base.counters import NodeCounters
 from node.base.records.batches import PartitionShare
 from node.base.records.ingest import (
     ENVELOPE_BYTES_MAX,
@@ -34,17 +32,13 @@ from node.base.shares import Slots
 from node.base.work.steps import Steps, reporting
 from node.log.produce.batch import Budget, ProducedBatch
 from node.log.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
-from node.log.produce.links import Links
-from node.log.produce.overflow import AppendGate
-from node.log.produce.send_queue import Pace, SendQueue
+from node.log.produce.send_queue import SendContext, SendQueue
 from node.log.produce.split_answer import Answer
 from node.log.produce.stream import ProduceSession, StreamRequest
 from node.partition.commands import ProducerSequence, SequenceRules, TransactionRef
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
-from node.store.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
 
 # Raises RequestRefused, or returns the checks that remain if they may have to wait.
@@ -67,40 +61,13 @@ T = TypeVar("T")
 
 
 class ProduceService:
-    """Owns the send queues of a node. Each of them holds at most `queue_bytes_max`."""
+    """Owns the send queues of a node."""
 
-    def __init__(
-        self,
-        *,
-        router: PartitionRouter,
-        links: Links,
-        engine: Engine,
-        disk: DiskRoom,
-        counters: NodeCounters,
-        random: RandomSource,
-        limits: ProduceLimits,
-        queue_bytes_max: int,
-        gate: AppendGate,
-        pace: Pace,
-    ) -> None:
-        self._router = router
-        self._counters = counters
-        self._keyed = KeyedRequests(router, random, self._send)
+    def __init__(self, node: SendContext, random: RandomSource, limits: ProduceLimits) -> None:
+        self.node: Final = node
+        self._router = node.router
+        self._keyed = KeyedRequests(node.router, random, self._send)
         self._limits = limits
-        self.gate: Final = gate
-        self.pace: Final = pace
-        self._new_queue = partial(
-            SendQueue,
-            router=router,
-            links=links,
-            engine=engine,
-            disk=disk,
-            counters=counters,
-            bytes_max=queue_bytes_max,
-            became_idle=self._forget,
-            gate=gate,
-            pace=pace,
-        )
         self._queues: dict[int, SendQueue] = {}  # by Raft group; idle ones are removed
         self._is_stopping = False
         self._budget = Budget(bytes_max=limits.node_bytes_max)
@@ -109,7 +76,7 @@ class ProduceService:
             "inflight_bytes_max", limits.node_bytes_max, retry_s=THROTTLE_RETRY_MS / 1000
         )
         self._sessions: dict[ProduceSession, None] = {}
-        router.watch_leaders(self._leadership_changed)
+        node.router.watch_leaders(self._leadership_changed)
 
     # --- services --------------------------------------------------------------------------------
 
@@ -252,7 +219,7 @@ class ProduceService:
                 raise self._throttled(full, user) from None
 
     def _throttled(self, full: Budget | Slots, user: str) -> RequestRefused:
-        self._counters.throttled_requests += 1
+        self.node.counters.throttled_requests += 1
         if full is self.shares:
             return self.shares.refusal(user)
         return no_room("this node holds as many unanswered bytes as it may")
@@ -272,7 +239,7 @@ class ProduceService:
         session = ProduceSession(
             bytes_max=self._limits.connection_bytes_max,
             requests_max=self._limits.connection_requests_max,
-            counters=None if is_forwarded else self._counters,
+            counters=None if is_forwarded else self.node.counters,
         )
 
         async def read() -> None:
@@ -417,7 +384,7 @@ class ProduceService:
 
     async def _paced(self, steps: Steps[T]) -> T:
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self.pace(reporting(steps, result))
+        self.node.pace(reporting(steps, result))
         try:
             return await result
         except BatchRefused as error:
@@ -509,7 +476,9 @@ class ProduceService:
     def _send(self, batch: ProducedBatch) -> None:
         queue = self._queues.get(batch.group_id)
         if queue is None:
-            queue = self._queues[batch.group_id] = self._new_queue(batch.group_id)
+            queue = self._queues[batch.group_id] = SendQueue(
+                batch.group_id, self.node, self._forget
+            )
         queue.add(batch)
 
     def _drop(self, batches: list[ProducedBatch]) -> None:

@@ -7,13 +7,11 @@ from contextlib import suppress
 
 from cluster import features
 from cluster.api import Throttled
-from cluster.interfaces import Engine
-from node.base.counters import NodeCounters
 from node.base.records.ingest import Ingested, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import of_reply
 from node.base.work.steps import reporting
-from node.log.produce.service import ProduceService
+from node.log.produce.send_queue import SendContext
 from node.log.read.held_back import (
     TRANSACTION_WAIT_S,
     await_transactions,
@@ -44,12 +42,11 @@ from node.partition.redis_streams.ids import (
     unpack_id,
     unpack_ids,
 )
-from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
+from node.store.metadata.partition_router import LeaderNotReady, topic_deleted
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import PartitionStore
-from node.store.storage.disk_watch import DiskRoom
 from node.v1 import entries_pb2 as pb
 
 _RETRY_S = 0.25
@@ -62,19 +59,9 @@ class _Undecided(Exception):
 class RedisStreamLeader:
     """Its methods are partition operations, and may be repeated."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        produce: ProduceService,
-        engine: Engine,
-        disk: DiskRoom,
-        counters: NodeCounters,
-    ) -> None:
-        self._router = router
-        self._produce = produce
-        self._engine = engine
-        self._disk = disk
-        self._counters = counters
+    def __init__(self, node: SendContext) -> None:
+        self._node = node
+        self._router = node.router
 
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
@@ -164,13 +151,13 @@ class RedisStreamLeader:
         begun_at = loop.time()
         if (topic := self._router.catalog.topic(local.topic)) is None:
             raise topic_deleted()
-        self._router.refuse_if_full(local, disk_full=self._disk.full)
-        if self._engine.pressure >= 1.0:
+        self._router.refuse_if_full(local, disk_full=self._node.disk.full)
+        if self._node.engine.pressure >= 1.0:
             raise LeaderNotReady("the disk is behind")
         await pause_if_large(size := len(batch := request.batch))
         ingested: asyncio.Future[Ingested] = loop.create_future()
         steps = ingest_steps(batch, settings_of(topic).limits, has_producer=False)
-        self._produce.pace(reporting(steps, ingested))
+        self._node.pace(reporting(steps, ingested))
         append, _ = await ingested
         await pause_if_large(size)
         for trim in request.change.add.trims:
@@ -182,10 +169,10 @@ class RedisStreamLeader:
             append.transaction = ref = codec.decode_transaction(request.transaction)
             rules, append.commits = SequenceRules.BATCH_NUMBERS, request.commits
             append.producer = ProducerSequence(ref.producer_id, 1, request.batch_number, rules)
-        if not self._produce.gate(local, append):
+        if not self._node.gate(local, append):
             raise LeaderNotReady("the length of the queue is not known yet")
         reply = await _propose(local, append, store.leader_term)
-        result, counters = pb.EntryResult.FromString(reply.result), self._counters
+        result, counters = pb.EntryResult.FromString(reply.result), self._node.counters
         if not reply.is_repeat:
             count = append.record_count
             stored = result.outcomes.count(AddOutcome.STORED) if result.outcomes else count
