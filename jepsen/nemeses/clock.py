@@ -29,6 +29,8 @@ class NemesisClock(Nemesis):
                 "FAKETIME_TIMESTAMP_FILE": str(self._file(node_id)),
                 "FAKETIME_CACHE_DURATION": "1",
                 "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+                # This workaround ends timed waits at once, so threads would spin for the GIL.
+                "FAKETIME_FORCE_MONOTONIC_FIX": "0",
             }
 
     async def inject(self) -> object:
