@@ -210,6 +210,7 @@ async def test_a_letter_that_is_captured_on_both_sides_appears_twice(client, tmp
     await has_records(client, "dead", 2)
 
 
+@pytest.mark.longer
 async def test_backups_are_incremental_and_resume(client, tmp_path, monkeypatch):
     monkeypatch.setattr("node.cli.backup.partition_copy.CHUNK_BYTES", 1)
     await client.admin.create_topic("big")

@@ -90,6 +90,7 @@ async def test_lines_in_and_records_out(cluster: LocalCluster, topic: str, tmp_p
     assert len((await quorumq(cluster, *tail, "2020-01-01")).out.splitlines()) == end + 2
 
 
+@pytest.mark.longer
 async def test_a_reader_that_follows_a_producer_line_by_line(
     cluster: LocalCluster, topic: str
 ) -> None:
@@ -109,6 +110,7 @@ async def test_a_reader_that_follows_a_producer_line_by_line(
     assert (reader.returncode, err.strip()) == (failures.INTERRUPTED, b"")
 
 
+@pytest.mark.longer
 async def test_a_program_sees_each_look_of_top_at_once(cluster: LocalCluster, topic: str) -> None:
     await quorumq(cluster, "topic", "create", topic)
     process = await begun(cluster, "-o", "jsonl", "top", topic, "--interval", "0.2")
@@ -121,6 +123,7 @@ async def test_a_program_sees_each_look_of_top_at_once(cluster: LocalCluster, to
     assert process.returncode == failures.INTERRUPTED
 
 
+@pytest.mark.longer
 async def test_a_json_document_is_whole_however_the_command_ends(
     cluster: LocalCluster, topic: str
 ) -> None:

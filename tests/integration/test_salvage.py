@@ -145,7 +145,7 @@ CASES = [(k, f, seed) for seed in range(2) for k in file_damage.KINDS for f in f
 
 @pytest.mark.parametrize(
     ("kind", "fault", "seed"),
-    tiered([*FIRST, *(case for case in CASES if case not in FIRST)], quick=1, longer=5),
+    tiered([*FIRST, *(case for case in CASES if case not in FIRST)], quick=0, longer=6),
 )
 async def test_a_single_node_keeps_what_is_intact(original, kind, fault, seed):
     """With an even seed the node finds the damage itself, and otherwise the command does."""
