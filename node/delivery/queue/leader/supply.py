@@ -116,7 +116,8 @@ class SupplyReporter(LeaderPart):
         self._is_review_due, now, again_s = False, loop.time(), inf
         claimed = max(0, self._claimed_up_to - delivered) if now < self._claimed_until else 0
         for wait in [one for one in self._waits if not one.woken.done()]:
-            available, change_s = wait.count_records()
+            # Counting may need the leader's clock, which raises NotLeader after its term.
+            available, change_s = wait.count_records() if self._store.leader_term else (0, inf)
             left = max(0, available - claimed) if wait.records else available
             if left or self._has_ended:
                 wait.woken.set_result(None)
