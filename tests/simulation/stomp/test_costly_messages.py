@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.protocols.connection.intake import Intake
 from tests.simulation.stomp.harness import simulate
 
 
@@ -17,5 +18,18 @@ def test_a_receipt_and_the_close_follow_a_costly_message(websocket):
         (second,) = await client.take()
         assert (first.body, first["a"], second.body, second["a"]) == (body, value, b"small", value)
         await client.closing()
+
+    simulate(scenario)
+
+
+def test_headers_are_charged_to_a_turn_once(monkeypatch):
+    yields, yield_turn = [], Intake.yield_turn
+    monkeypatch.setattr(Intake, "yield_turn", lambda intake: yields.append(yield_turn(intake)))
+
+    async def scenario(cluster):
+        client = await cluster.connect()
+        for number in range(6):  # Each takes a fifth of a turn.
+            await client.call("BEGIN", transaction=number, **{f"h{n}": "" for n in range(800)})
+        assert len(yields) == 1
 
     simulate(scenario)

@@ -209,7 +209,6 @@ class StompConnection(ClientConnection):
             self._steps_left -= 1
             try:
                 if (frame := self._frames.next_frame()) is not None:
-                    self._steps_left -= len(frame.headers) // _HEADERS_PER_STEP
                     self._start(frame)
                 elif not (self._reserve() or self._decode()):
                     return False
