@@ -75,6 +75,12 @@ class UnaryProduce:
         if (single := _single_record(received)) is not None:
             topic = await self._router.topic(request.topic, request.topic_id or None, deadline)
             check_request(request)
+            if user:
+                try:
+                    self._service.shares.take(user, len(single[0]) + RECORD_OVERHEAD_BYTES)
+                except RequestRefused:
+                    self._counters.throttled_requests += 1
+                    raise
             record, run = single[1], None
             if request.HasField("partition"):
                 partition = request.partition
@@ -84,8 +90,6 @@ class UnaryProduce:
             else:
                 run = self._join_run(topic)
                 partition = run.partition
-            if user:
-                self._service.shares.take(user, len(single[0]) + RECORD_OVERHEAD_BYTES)
             try:
                 response = await self._share(request, topic, partition, *single, deadline)
             finally:

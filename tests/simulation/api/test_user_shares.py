@@ -168,6 +168,9 @@ def test_a_user_leaves_unanswered_bytes_to_others(run, send):
         await other
         is_throttled = any("share of inflight_bytes_max" in str(one) for one in flood.result())
         assert not any(flood.result()) if send in (stream, kafka, channel) else is_throttled
+        if send in (whole_batch, shared_batch):
+            counted = sum(n.broker.counters.throttled_requests for n in cluster.nodes.values())
+            assert counted == sum("share of" in str(one) for one in flood.result())
         await cluster.until(lambda: not held, "the release of all bytes")
 
     run(scenario, nodes=3, produce=ProduceLimits(node_bytes_max=100_000))
