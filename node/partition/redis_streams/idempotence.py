@@ -7,8 +7,9 @@ an entry id. The topic's dedup window can do none of that. Names arrive as diges
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from node.partition.redis_streams.ids import pack_id, unpack_id
@@ -20,6 +21,7 @@ MESSAGES_MAX = 100_000  # Beyond this, the producers that have been silent longe
 _HEAD_NAME, _PRODUCER_PREFIX = b"idempotence/head", b"idempotence/producer/"
 _HEAD = struct.Struct("<IIQQQ")
 _ROW = struct.Struct("<16s16sQq")
+_TIME_AND_OFFSET = struct.Struct("<32xQq")  # of a row
 _DEFAULTS = (100, 100, 0, 0, 0)
 
 
@@ -36,23 +38,26 @@ class IdempotenceWindow:
 
     def __init__(self) -> None:
         self.duration_s, self.size_max, self.added, self.repeated, self._swept_ms = _DEFAULTS
-        self._producers: dict[bytes, dict[bytes, Remembered]] = {}  # oldest message first
+        # Rows are kept in their stored form, which the garbage collector does not visit.
+        self._producers: dict[bytes, dict[bytes, bytes]] = {}  # oldest message first
+        self._last_ms: dict[bytes, int] = {}  # of each producer's newest message
         self._count = 0
         self._changed: dict[bytes, None] = {}
         self._stored_head: tuple[int, ...] = _DEFAULTS
 
     def find(self, digests: bytes, now_ms: int) -> Remembered | None:
-        known = self._producers.get(digests[:DIGEST_BYTES], {}).get(digests[DIGEST_BYTES:])
-        return known if known and known.log_time_ms > self._cutoff_ms(now_ms) else None
+        if row := self._producers.get(digests[:DIGEST_BYTES], {}).get(digests[DIGEST_BYTES:]):
+            _, entry_id, log_time_ms, offset = _ROW.unpack(row)
+            if log_time_ms > self._cutoff_ms(now_ms):
+                return Remembered(unpack_id(entry_id), log_time_ms, offset)
+        return None
 
     def tracked(self, now_ms: int) -> tuple[int, int]:
         """Returns the number of producers and of messages that have not expired."""
         cutoff_ms = self._cutoff_ms(now_ms)
-        counts = [
-            sum(one.log_time_ms > cutoff_ms for one in messages.values())
-            for messages in self._producers.values()
-        ]
-        return len(counts) - counts.count(0), sum(counts)
+        rows = chain.from_iterable(map(dict.values, self._producers.values()))
+        messages = sum(ms > cutoff_ms for ms, _ in map(_TIME_AND_OFFSET.unpack, rows))
+        return sum(ms > cutoff_ms for ms in self._last_ms.values()), messages
 
     def remember(self, digests: bytes, entry: Remembered) -> None:
         if self._count >= MESSAGES_MAX or self._swept_ms < self._cutoff_ms(entry.log_time_ms):
@@ -61,7 +66,8 @@ class IdempotenceWindow:
         messages = self._producers.setdefault(producer, {})
         self._count -= len(messages)
         messages.pop(message, None)
-        messages[message] = entry
+        messages[message] = _ROW.pack(message, pack_id(entry.entry_id), *entry[1:])
+        self._last_ms[producer] = entry.log_time_ms
         if len(messages) > self.size_max:
             del messages[next(iter(messages))]
         self._count += len(messages)
@@ -70,14 +76,21 @@ class IdempotenceWindow:
 
     def forget_aborted(self, first_offset: int, is_aborted: Callable[[int], object]) -> None:
         """Forgets the messages from `first_offset` on whose transaction was aborted."""
-        for producer, messages in list(self._producers.items()):
-            later = (item for item in messages.items() if item[1].offset >= first_offset)
-            for message in [message for message, one in later if is_aborted(one.offset)]:
-                del messages[message]
-                self._count -= 1
-                self._changed[producer] = None
-            if not messages:
-                del self._producers[producer]
+        aborted = [
+            (producer, message)
+            for producer, messages in self._producers.items()
+            for message, row in messages.items()
+            if (offset := _TIME_AND_OFFSET.unpack(row)[1]) >= first_offset and is_aborted(offset)
+        ]
+        for producer, message in aborted:
+            del self._producers[producer][message]
+        self._count -= len(aborted)
+        for producer in dict(aborted):
+            self._changed[producer] = None
+            if rows := self._producers[producer].values():
+                self._last_ms[producer] = _TIME_AND_OFFSET.unpack(next(reversed(rows)))[0]
+            else:
+                del self._producers[producer], self._last_ms[producer]
 
     def configure(self, duration_s: int, size_max: int) -> None:
         """Forgets all messages if a setting changes, as Redis does. Zero keeps a setting."""
@@ -85,7 +98,7 @@ class IdempotenceWindow:
         if settings != (self.duration_s, self.size_max):
             self.duration_s, self.size_max = settings
             self._changed.update(dict.fromkeys(self._producers))
-            self._producers, self._count = {}, 0
+            self._producers, self._last_ms, self._count = {}, {}, 0
 
     def _cutoff_ms(self, now_ms: int) -> int:
         return now_ms - 1000 * self.duration_s
@@ -93,14 +106,16 @@ class IdempotenceWindow:
     def _sweep(self, now_ms: int) -> None:
         """Forgets the expired producers, and further ones until a tenth of the room is free."""
         self._swept_ms, cutoff_ms = now_ms, self._cutoff_ms(now_ms)
-        by_age = sorted(
-            (next(reversed(messages.values())).log_time_ms, producer)
-            for producer, messages in self._producers.items()
-        )
-        for last_ms, producer in by_age:
-            if last_ms > cutoff_ms and self._count <= MESSAGES_MAX * 9 // 10:
-                break
+        self._forget([producer for producer, ms in self._last_ms.items() if ms <= cutoff_ms])
+        if (excess := self._count - (kept := MESSAGES_MAX * 9 // 10)) > 0:
+            newest_ms = sorted(self._last_ms.values())[:excess][-1]  # Each has at least one row.
+            oldest = sorted((ms, one) for one, ms in self._last_ms.items() if ms <= newest_ms)
+            self._forget(producer for _, producer in oldest if self._count > kept)
+
+    def _forget(self, producers: Iterable[bytes]) -> None:
+        for producer in producers:
             self._count -= len(self._producers.pop(producer))
+            del self._last_ms[producer]
             self._changed[producer] = None
 
     def mark_all_changed(self) -> None:
@@ -126,14 +141,12 @@ class IdempotenceWindow:
             self._stored_head = head = reader.numbers(_HEAD)
             self.duration_s, self.size_max, self.added, self.repeated, self._swept_ms = head
             return
-        messages = {
-            message: Remembered(unpack_id(entry_id), log_time_ms, offset)
-            for message, entry_id, log_time_ms, offset in reader.rest(_ROW)
-        }
-        self._producers[bytes.fromhex(name.removeprefix(_PRODUCER_PREFIX).decode())] = messages
+        producer = bytes.fromhex(name.removeprefix(_PRODUCER_PREFIX).decode())
+        messages = self._producers[producer] = {}
+        for row in reader.rest(_ROW):
+            messages[row[0]], self._last_ms[producer] = _ROW.pack(*row), row[2]
         self._count += len(messages)
 
 
-def _encode(messages: dict[bytes, Remembered]) -> bytes:
-    rows = (_ROW.pack(name, pack_id(one.entry_id), *one[1:]) for name, one in messages.items())
-    return VERSION_BYTE + b"".join(rows)
+def _encode(messages: dict[bytes, bytes]) -> bytes:
+    return VERSION_BYTE + b"".join(messages.values())
