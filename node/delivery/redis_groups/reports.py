@@ -24,6 +24,7 @@ def describe_group(
 ) -> Steps[None]:
     """Lists the consumers too if `seen` is given, which has the times of their empty reads."""
     group = queue.group or StreamGroup(queue.settled)
+    yield from group.pending.update_counts()
     pending, last_id = group.pending, group.last_id or 0
     info = response.groups.add(
         subscription_id=queue.subscription_id,

@@ -8,6 +8,7 @@ from heapq import nsmallest
 from itertools import chain
 
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import in_turns
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.session.pull import sessions_of
 from node.delivery.redis_groups import views as named
@@ -94,8 +95,10 @@ class ConsumerViews:
     ) -> pb.ListSessionsResponse:
         """`page_size` of those with an id above `page_token`, in order."""
         await local.group.read_index()
-        if local.store.machine.queues.get(request.subscription) is None:
+        if (known := local.store.machine.queues.get(request.subscription)) is None:
             return self._stream_sessions(local, request)
+        if known.group is not None:
+            await in_turns(known.group.pending.update_counts())
         leader = self._find(local.group_id, request.subscription)[1]
         queue, response = leader.queue, pb.ListSessionsResponse()
         session_ids = (i for i in queue.session_numbers if i > request.page_token)
@@ -158,6 +161,7 @@ class ConsumerViews:
     ) -> pb.KickSessionResponse:
         """Removes a Redis client's consumer. Unlike XGROUP DELCONSUMER, it loses no entry."""
         assert queue.group is not None
+        await in_turns(queue.group.pending.update_counts())
         held = queue.group.pending.by_consumer.get(consumer.number, 0)
         if request.message:
             group = Group(local.group_id, request.subscription_id)

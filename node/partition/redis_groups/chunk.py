@@ -29,6 +29,7 @@ TICK_BITS = 16
 _TYPES = "qQQIqQB"
 _DIGITS = [bytes(b"01"[byte >> bit & 1] for byte in range(256)) for bit in range(8)]
 _MARKS = bytes.maketrans(b"ab", b"\0\1")
+_BYTES = bytes(range(256))
 _COUNT = struct.Struct("<H")
 assert sys.byteorder == "little", "checkpoints store the columns as they are in memory"
 
@@ -120,6 +121,10 @@ class Chunk:
             return ((last, count),)
         return Counter(self.values(self.consumers, bits)).items()
 
+    def owners_later(self, bits: int) -> Iterator[tuple[int, int]]:
+        """Returns the present result of `owners`, but computes it only when it is read."""
+        return _counted(self.consumers[:], self._rows, bits)
+
     def values(self, column: array[int], bits: int) -> Iterable[int]:
         return column if bits == self._rows else compress(column, _marks(self._rows, bits))
 
@@ -136,13 +141,16 @@ class Chunk:
 
     # --- changing --------------------------------------------------------------------------------
 
-    def write(self, bits: int, columns: Sequence[Sequence[int]]) -> None:
+    def write(self, bits: int, columns: list[list[int]]) -> None:
         """Adds entries of one consumer and stamp. No other may be pending within their span."""
         offsets, _, _, consumers, stamps, _ = columns
         first, end = bisect_left(self.offsets, offsets[0]), bisect_right(self.offsets, offsets[-1])
         self._thaw()
         for column, values in zip(self._columns, columns, strict=True):
-            column[first:end] = array(column.typecode, values)
+            if first == len(column):
+                column.fromlist(values)
+            else:
+                column[first:end] = array(column.typecode, values)
         others = ~run_bits(offsets[0] - self.base, offsets[-1] + 1 - offsets[0])
         planes = self._planes + [0] * (consumers[0].bit_length() - len(self._planes))
         self._planes = [
@@ -216,20 +224,34 @@ class Chunk:
                 column.frombytes(reader.take(column.itemsize) * count)
             else:
                 column.frombytes(reader.take(column.itemsize * count))
-        self.bits = self._rows = bitmap(self.base, self.offsets)
+        if count < 64 or count == CHUNK_OFFSETS:
+            self.bits = self._rows = bitmap(self.base, self.offsets)
+        else:
+            self.bits = self._rows = int(self._spread(b"\1" * count).translate(_DIGITS[0]), 2)
         self.held, self.last_id = sum(self._planes_of(holds)), self.id_at(-1)
         self._planes, self.stamp_floor = self._planes_of(self.consumers), min(self.stamps)
 
     def _planes_of(self, column: array[int]) -> list[int]:
         if column == column[:1] * len(column):
-            return [self.bits * (column[0] >> n & 1) for n in range(column[0].bit_length())]
-        size, by_offset = column.itemsize, column
-        if len(column) < CHUNK_OFFSETS:
-            by_offset = array(column.typecode, bytes(size * CHUNK_OFFSETS))
-            for offset, value in zip(self.offsets, column, strict=True):
-                by_offset[offset - self.base] = value
-        data, count = by_offset.tobytes(), max(column).bit_length()
-        return [int(data[n // 8 :: size].translate(_DIGITS[n % 8])[::-1], 2) for n in range(count)]
+            return [column[0] >> n & 1 and self.bits for n in range(column[0].bit_length())]
+        data, size = column.tobytes(), column.itemsize
+        lanes = [data[n::size] for n in range(size)]
+        while lanes[-1] == bytes(len(column)):
+            lanes.pop()
+        return [int(one.translate(bit), 2) for one in map(self._spread, lanes) for bit in _DIGITS]
+
+    def _spread(self, by_row: bytes) -> bytes:
+        """Returns a byte for each offset, highest first, which is 0 where there is no row.
+
+        A translation table from the offsets' lowest bytes places 256 values without a loop.
+        """
+        if len(by_row) == CHUNK_OFFSETS:
+            return by_row[::-1]
+        low = self.offsets.tobytes()[:: self.offsets.itemsize]
+        ends = [bisect_left(self.offsets, self.base + n) for n in range(0, CHUNK_OFFSETS + 1, 256)]
+        parts = starmap(slice, pairwise(ends))
+        tables = [bytes.maketrans(_BYTES + low[one], bytes(256) + by_row[one]) for one in parts]
+        return b"".join(tables)[::-1]
 
 
 def bitmap(base: int, offsets: Sequence[int]) -> int:
@@ -262,6 +284,10 @@ def _marks(rows: int, bits: int) -> bytes:
     """
     total = sum(int.from_bytes(f"{one:0{CHUNK_OFFSETS}b}".encode()) for one in (rows, bits))
     return total.to_bytes(CHUNK_OFFSETS, "little").translate(_MARKS, b"`")
+
+
+def _counted(column: array[int], rows: int, bits: int) -> Iterator[tuple[int, int]]:
+    yield from Counter(compress(column, _marks(rows, bits))).items()
 
 
 def _selected(columns: list[array[int]], rows: int, bits: int) -> list[array[int]]:

@@ -138,5 +138,5 @@ def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
             queue.waiting.add(Waiting(base, bits, history_of(entries[0]), 0))
         queue.context.counts.released_records += len(entries)
         result.count += len(entries)
-    if consumer is not None and step.force and consumer.number not in group.pending.by_consumer:
+    if consumer and step.force and not any(group.pending.scan(consumer=consumer.number)):
         group.consumers.remove(consumer)

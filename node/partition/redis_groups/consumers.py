@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
 
@@ -47,16 +47,16 @@ class ConsumerTable:
         """Returns a consumer's name, which is empty for the number 0."""
         return self._consumers[number].name if number else b""
 
-    def see(self, name: bytes, now_ms: int, busy: Container[int]) -> Consumer | None:
+    def see(self, name: bytes, now_ms: int, is_busy: Callable[[int], bool]) -> Consumer | None:
         """Notes an attempt of a consumer, which is created if necessary.
 
         In a full table it replaces the consumer that has been silent the longest and is not
-        `busy`. Returns None if there is no such consumer.
+        busy. Returns None if there is no such consumer.
         """
         if (known := self.get(name)) is not None:
             return self.put(Consumer(known.number, now_ms, known.active_at_ms, name))
         if len(self) >= SESSIONS_MAX:
-            idle = (one for one in self if one.number not in busy)
+            idle = (one for one in self if not is_busy(one.number))
             oldest = min(idle, key=lambda one: (one.seen_at_ms, one.number), default=None)
             if oldest is None:
                 return None

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import compress, pairwise
 from operator import itemgetter
 
@@ -22,6 +23,7 @@ from node.partition.state import FrozenSegment
 from node.v1.pending_pb2 import GroupCheckpoint
 
 ANY_STAMP = 1 << 63
+_COUNTED_CHUNKS_MAX = 16  # in one step
 
 
 @dataclass(slots=True)
@@ -43,7 +45,9 @@ class PendingTable:
 
     def __init__(self, settled: SettledOffsets) -> None:
         self.count = self.held = 0
-        self.by_consumer: dict[int, int] = {}
+        self._by_consumer: dict[int, int] = {}
+        # Counting by consumer visits each entry, so a restore or a large removal defers it.
+        self._deferred: deque[Callable[[], object]] = deque()
         self.staged: dict[int, StagedAcks] = {}  # by transaction
         self._settled = settled
         self._chunks: dict[int, Chunk] = {}  # by key, which is offset // CHUNK_OFFSETS
@@ -59,6 +63,21 @@ class PendingTable:
     @property
     def last_id(self) -> int:
         return self._chunks[self._keys[-1]].last_id
+
+    @property
+    def by_consumer(self) -> dict[int, int]:
+        """A caller that can pause runs `update_counts` first."""
+        self._run_deferred(len(self._deferred))
+        return self._by_consumer
+
+    def has_entries(self, consumer: int) -> bool:
+        return consumer in self.by_consumer
+
+    def update_counts(self) -> Generator[int, None, None]:
+        """Runs the deferred counting in steps, and yields their estimated microseconds."""
+        while self._deferred:
+            self._run_deferred(_COUNTED_CHUNKS_MAX)
+            yield 2_000
 
     def get(self, entry_id: int) -> Pending | None:
         found = self._locate(entry_id)
@@ -77,7 +96,7 @@ class PendingTable:
         stamp_max: int = ANY_STAMP,
     ) -> Iterator[Pending]:
         """Yields the matching entries in order. The table must not change meanwhile."""
-        if consumer is not None and consumer not in self.by_consumer:
+        if consumer is not None and not (self._deferred or consumer in self._by_consumer):
             return
         for place in range(self._key_place(first_id), len(self._keys)):
             chunk = self._searchable(place)
@@ -151,11 +170,11 @@ class PendingTable:
         key, place = divmod(entry.offset, CHUNK_OFFSETS)
         chunk, bit = self._chunks.get(key), 1 << place
         if chunk and chunk.bits & bit and key not in self._staged_bits:
-            _add(self.by_consumer, ((chunk.update(entry), -1), (entry.consumer, 1)), 1)
+            _add(self._by_consumer, ((chunk.update(entry), -1), (entry.consumer, 1)), 1)
             self.set_held(chunk, chunk.held | bit if entry.holds else chunk.held & ~bit)
         else:
             chunk = self._chunk_for(entry.offset, entry.id)
-            self._write(chunk, bit, list(zip(entry[:-1])), entry.holds)
+            self._write(chunk, bit, [[value] for value in entry[:-1]], entry.holds)
 
     def add_delivered(
         self, offsets: list[int], ms: list[int], seq: list[int], consumer: int, stamp: int
@@ -194,12 +213,11 @@ class PendingTable:
         return self._remove_all(removed)
 
     def remove_consumer(self, consumer: int) -> int:
-        count = self.by_consumer.pop(consumer, 0)
-        for acks in self.staged.values():
-            del acks.by_consumer[consumer]
-        for chunk in self.chunks() if count else ():
-            self._clear(chunk, chunk.owned_by(consumer))
-        return count
+        chunks = self.chunks() if self._deferred or consumer in self._by_consumer else ()
+        for counts in (self._by_consumer, *(acks.by_consumer for acks in self.staged.values())):
+            self._deferred.append(partial(counts.pop, consumer, 0))  # Numbers are never reused.
+            self._run_deferred()
+        return sum(self._clear(chunk, chunk.owned_by(consumer)) for chunk in chunks)
 
     def let_go(self, first: int, end: int) -> None:
         """Keeps the entries with first <= offset < end pending, but without their records."""
@@ -224,13 +242,14 @@ class PendingTable:
         if (chunk := self._chunks.get(key := offset // CHUNK_OFFSETS)) is None:
             chunk = self._chunks[key] = Chunk(key * CHUNK_OFFSETS)
             insort(self._keys, key)
+            self._run_deferred()
         if row := bisect_left(chunk.offsets, offset):
             self._has_rising_ids &= chunk.id_at(row - 1) < entry_id
         elif place := bisect_left(self._keys, key):
             self._has_rising_ids &= self._chunks[self._keys[place - 1]].id_at(-1) < entry_id
         return chunk
 
-    def _write(self, chunk: Chunk, bits: int, columns: Sequence[Sequence[int]], holds: int) -> None:
+    def _write(self, chunk: Chunk, bits: int, columns: list[list[int]], holds: int) -> None:
         if replaced := chunk.bits & bits:
             self._tally(chunk, replaced, -1)
             self.held -= (chunk.held & bits).bit_count()
@@ -240,20 +259,13 @@ class PendingTable:
         self._tally(chunk, bits, 1)
         self.set_held(chunk, chunk.held | bits if holds else chunk.held)
 
-    def _remove(self, chunk: Chunk, bits: int) -> int:
-        self._tally(chunk, bits, -1)
+    def _remove(self, chunk: Chunk, bits: int, *, defers: bool = False) -> int:
+        self._tally(chunk, bits, -1, defers=defers)
         return self._clear(chunk, bits)
 
     def _remove_all(self, removed: dict[Chunk, int]) -> int:
-        """Counts the consumers of the entries that stay instead, if those are far fewer."""
-        if 2 * sum(map(int.bit_count, removed.values())) <= self.count + CHUNK_OFFSETS:
-            return sum(self._remove(chunk, bits) for chunk, bits in removed.items() if bits)
-        count = sum(self._clear(chunk, bits) for chunk, bits in removed.items())
-        for counts in (self.by_consumer, *(acks.by_consumer for acks in self.staged.values())):
-            counts.clear()
-        for chunk in self._chunks.values():
-            self._tally(chunk, chunk.bits, 1)
-        return count
+        defers = len(removed) > _COUNTED_CHUNKS_MAX
+        return sum(self._remove(one, bits, defers=defers) for one, bits in removed.items() if bits)
 
     def _clear(self, chunk: Chunk, bits: int) -> int:
         """Removes entries, but leaves the counts of their consumers to the caller."""
@@ -267,11 +279,21 @@ class PendingTable:
                 del self._chunks[key], self._keys[bisect_left(self._keys, key)]
         return count
 
-    def _tally(self, chunk: Chunk, bits: int, sign: int) -> None:
-        _add(self.by_consumer, chunk.owners(bits), sign)
+    def _tally(self, chunk: Chunk, bits: int, sign: int, *, defers: bool = False) -> None:
+        targets = [(self._by_consumer, bits)]
         for transaction, staged in self._staged_bits.get(chunk.base // CHUNK_OFFSETS, {}).items():
             if staged & bits:
-                _add(self.staged[transaction].by_consumer, chunk.owners(staged & bits), sign)
+                targets.append((self.staged[transaction].by_consumer, staged & bits))
+        for counts, own in targets:
+            if defers and own.bit_count() > 1:
+                self._deferred.append(partial(_add, counts, chunk.owners_later(own), sign))
+            else:
+                _add(counts, chunk.owners(own), sign)
+
+    def _run_deferred(self, count: int = 2) -> None:
+        """Whatever leads to one deferred change runs two, so they do not accumulate."""
+        for _ in range(min(count, len(self._deferred))):
+            self._deferred.popleft()()
 
     # --- transactions ----------------------------------------------------------------------------
 
@@ -305,7 +327,9 @@ class PendingTable:
             if is_committed and (chunk := self._chunks.get(key)):
                 count += self._clear(chunk, chunk.bits & bits)
         if is_committed:
-            _add(self.by_consumer, acks.by_consumer.items(), -1)
+            # Deferred changes to the transaction's own counts must come first.
+            self._deferred.append(partial(_add, self._by_consumer, acks.by_consumer.items(), -1))
+            self._run_deferred()
         return count
 
     # --- checkpoints -----------------------------------------------------------------------------
@@ -325,7 +349,7 @@ class PendingTable:
         near = [self._chunks[one] for one in self._keys[max(0, place - 1) : place + 2]]
         is_in_order = all(one.last_id < later.id_at(0) for one, later in pairwise(near))
         self._has_rising_ids &= is_in_order and chunk.has_rising_ids
-        self._tally(chunk, chunk.bits, 1)
+        self._tally(chunk, chunk.bits, 1, defers=True)
         self.count += chunk.bits.bit_count()
         self.held += chunk.held.bit_count()
 

@@ -332,3 +332,25 @@ def test_removed_entries_do_not_hide_later_ones_with_lower_ids(is_restored: bool
         p.machine = checkpoint.restore()
     p.step(Step.KIND_DELETE_CONSUMER, consumer=b"a")
     assert p.step(Step.KIND_ACK, entries=lower).count == 1
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_restore_and_a_large_removal_defer_their_counts(monkeypatch, is_committed: bool) -> None:
+    p, checkpoint, ref = Group(21_000), Checkpoint(), TransactionRef(1, 1, 1_000_000)
+    p.read(b"a", 1)
+    p.queue.group.consumers.next_number = 70_000
+    for name in NAMES * 10:
+        p.read(name, 700)
+    p.step(Step.KIND_ACK, entries=columns(list(range(19_500, 21_000, 7))))
+    p.apply(StageInputs(p.stamp(), ref, (QueueAcks("q", 0, (PENDING_LEASE_ID, 16_000, 3_400)),)))
+    left = [one.consumer for one in p.queue.group.pending.scan()]
+    left = left[19_400 if is_committed else 18_000 :]
+    checkpoint.take(p.machine)
+    with monkeypatch.context() as patched:
+        patched.delattr(chunk, "Counter")
+        p.machine = checkpoint.restore()
+        assert p.queue.group.pending.remove_range(0, 18_000) == 18_000
+    p.apply(EndTransaction(p.stamp(), ref, is_committed))
+    assert p.step(Step.KIND_DELETE_CONSUMER, consumer=b"b").count == left.count(70_000)
+    assert len(list(p.queue.group.pending.update_counts())) > 1
+    assert p.queue.group.pending.by_consumer == {n: left.count(n) for n in (1, 70_001)}
