@@ -522,16 +522,16 @@ class Group:
             self.log.delete_runs(batch, runs)
         return bool(runs)
 
-    def install(self, batch: WriteBatch, meta: CheckpointMeta) -> bool:
+    def install(self, batch: WriteBatch, meta: CheckpointMeta, restore: Callable[[], None]) -> bool:
         """Switches to a fetched checkpoint whose entries and segments are staged.
 
         Returns False if it is no longer needed. Raises CorruptRow if the staged data is unreadable,
-        in which case nothing has changed.
+        in which case nothing has changed. `restore` comes from `Machine.load`.
         """
         if not self.core.wants_checkpoint(index=meta.index, term=meta.term):
             self.core.snapshot_refused()
             return False
-        self.machine.restore(meta, self.snapshots.staged())
+        restore()
         self.machine.delete_stale_rows(batch)
         self.log.switch(batch, meta, self.core.log.applied_index)
         self.snapshots.replace(batch, meta)

@@ -304,6 +304,10 @@ class SnapshotStore(Protocol):
         """Deletes everything written for the checkpoint when the replica is removed."""
 
 
+# Yields None after each step, and at last the function that switches to the loaded state.
+Loading = Iterator[Callable[[], None] | None]
+
+
 class FrozenState(Protocol):
     """A machine's state at one applied index, unaffected by entries applied later.
 
@@ -365,6 +369,9 @@ class Machine(Protocol):
 
     def row_range(self) -> tuple[bytes, bytes]:
         """Returns (begin, end) of the key range that holds exactly this machine's derived rows."""
+
+    def load(self, meta: CheckpointMeta, segments: Iterable[tuple[bytes, bytes]]) -> Loading:
+        """Prepares a `restore` in short steps, which leave the state unchanged."""
 
     def restore(self, meta: CheckpointMeta | None, segments: Iterable[tuple[bytes, bytes]]) -> None:
         """Replaces all state with a checkpoint, or with the initial state if `meta` is None. If

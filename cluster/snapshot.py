@@ -244,14 +244,12 @@ class CatchUpFetcher:
         staged_index = request.staged_index
         async with closing(self._transport.fetch_catch_up(node_id, request)) as chunks:
             async for chunk in chunks:
-                if self._install_request(group) is None:
-                    return  # the replica stopped, or another leader supplied the entries
-                if group.log.staged_index != staged_index:  # see recovery.py
-                    raise PeerError("STALE", "what was fetched before was given up")
+                if not self._is_wanted(group, staged_index):
+                    return
                 if chunk.done:
                     if meta is None or meta.index < install_request.snapshot_index:
                         raise PeerError("STALE", f"checkpoint {meta} for {install_request}")
-                    self._switch(group, meta)
+                    await self._switch(group, meta)
                     return
                 meta = chunk.meta or meta
                 self._stage(group, chunk)
@@ -261,6 +259,14 @@ class CatchUpFetcher:
                 else:
                     await asyncio.sleep(0)  # yield, because the next chunk may already be queued
         raise PeerError("BROKEN", "the catch-up ended before it was done")
+
+    def _is_wanted(self, group: Group, staged_index: int) -> bool:
+        """Checks a catch-up after a pause. Raises PeerError if it must start again."""
+        if self._install_request(group) is None:
+            return False  # the replica stopped, or another leader supplied the entries
+        if group.log.staged_index != staged_index:  # see recovery.py
+            raise PeerError("STALE", "what was fetched before was given up")
+        return True
 
     def _stage(self, group: Group, chunk: CatchUpChunk) -> None:
         """Writes a chunk to the staging area. Raises PeerError if the disk cannot take it."""
@@ -294,12 +300,18 @@ class CatchUpFetcher:
                 raise PeerError("CORRUPT", f"a row came under {key.hex()}, where none lies")
             batch.put(key, value)
 
-    def _switch(self, group: Group, meta: CheckpointMeta) -> None:
+    async def _switch(self, group: Group, meta: CheckpointMeta) -> None:
         """Installs the staged checkpoint. Raises PeerError if it is corrupt, which is safe: staged
         data was never acknowledged, and the next attempt starts again."""
-        batch = self._engine.new_batch()
+        staged_index = group.log.staged_index
+        loading = group.machine.load(meta, group.snapshots.staged())
         try:
-            installed = group.install(batch, meta)
+            while (restore := next(loading)) is None:
+                await asyncio.sleep(0)
+                if not self._is_wanted(group, staged_index):
+                    return
+            batch = self._engine.new_batch()
+            installed = group.install(batch, meta, restore)
         except CorruptRow as error:
             raise PeerError("CORRUPT", f"what was fetched is damaged here: {error}") from error
         if installed:

@@ -10,7 +10,7 @@ from cluster.controller.catalog import Catalog
 from cluster.controller.codec import Codec
 from cluster.controller.model import Counters, known_machine_version
 from cluster.controller.tables import Changes
-from cluster.interfaces import CheckpointMeta, EngineReader, WriteBatch
+from cluster.interfaces import CheckpointMeta, EngineReader, Loading, WriteBatch
 from cluster.raft.messages import Entry, EntryKind
 
 ChangeListener = Callable[[Changes], None]
@@ -103,6 +103,9 @@ class CatalogMachine:
 
     def row_range(self) -> tuple[bytes, bytes]:
         return b"", b""
+
+    def load(self, meta: CheckpointMeta, segments: Iterable[tuple[bytes, bytes]]) -> Loading:
+        yield lambda: self.restore(meta, segments)
 
     def restore(self, meta: CheckpointMeta | None, segments: Iterable[tuple[bytes, bytes]]) -> None:
         rows: list[Any] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Self
 
 from cluster import features
@@ -39,6 +39,7 @@ from node.partition.state import (
 from node.partition.time_corrections import TimeCorrections
 from node.partition.transactions import Transactions
 
+_SEGMENTS_PER_STEP = 32
 _CORE = b"core"
 # format; machine_version; next and first offset; log and wall time; bytes stored ever; highest
 # expired producer id; first and next dedup number; the settings in their order
@@ -201,25 +202,38 @@ class Partition:
     @classmethod
     def restored(cls, applied_index: int, segments: Iterable[tuple[bytes, bytes]]) -> Self:
         """Builds a machine from a checkpoint. Raises UnknownFormat or NewerMachineVersion."""
-        machine = cls()
+        return next(filter(None, cls.restoring(applied_index, segments)))
+
+    @classmethod
+    def restoring(
+        cls, applied_index: int, stored: Iterable[tuple[bytes, bytes]]
+    ) -> Iterator[Self | None]:
+        """Does the same in steps. It yields None after each, and at last the machine."""
+        machine, segments = cls(), []
         machine.applied_index = applied_index
+        for segment in stored:
+            segments.append(segment)
+            if len(segments) % _SEGMENTS_PER_STEP == 0:
+                yield None
         # `core` comes first, because it says which dedup ids of the oldest block are still valid.
-        segments = sorted(segments, key=lambda segment: (segment[0] != _CORE, segment[0]))
+        segments.sort(key=lambda segment: b"" if segment[0] == _CORE else segment[0])
         if not segments or segments[0][0] != _CORE:
             raise UnknownFormat("a checkpoint without core segment")
         machine._decode_core(segments[0][1])
         tables = machine._tables()
-        for name, data in segments[1:]:
+        for count, (name, data) in enumerate(segments[1:], 1):
             table = tables.get(name.partition(b"/")[0])
             if table is None:
                 raise UnknownFormat(f"unknown segment {name!r}")
             table.restore(name, data)
+            if count % _SEGMENTS_PER_STEP == 0:
+                yield None
         if not machine.dedup.is_whole():
             raise UnknownFormat("a checkpoint that lacks dedup ids")
         machine.redrives.departed.raise_to(machine.first_offset)
         machine.letters_end = machine.next_offset
         machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
-        return machine
+        yield machine
 
     def _encode_core(self) -> bytes:
         settings = self.settings

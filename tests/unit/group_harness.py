@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 
 from cluster.group import Group
-from cluster.interfaces import CheckpointMeta, EngineReader, WriteBatch
+from cluster.interfaces import CheckpointMeta, EngineReader, Loading, WriteBatch
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import Entry, EntryKind, InstallSnapshot, Message
 from cluster.raft.state import RaftOptions
@@ -69,6 +69,9 @@ class ListMachine:
 
     def row_range(self) -> tuple[bytes, bytes]:
         return b"", b""
+
+    def load(self, meta: CheckpointMeta, segments: Iterable[tuple[bytes, bytes]]) -> Loading:
+        yield lambda: self.restore(meta, segments)
 
     def restore(self, meta: CheckpointMeta | None, segments: Iterable[tuple[bytes, bytes]]) -> None:
         self.applied_index = 0 if meta is None else meta.index
@@ -177,5 +180,5 @@ class GroupHarness:
         staged, batch = group.engine.new_batch(), group.engine.new_batch()
         group.snapshots.stage(staged, sender.snapshots.segments())
         group.engine.write(staged)
-        group.install(batch, meta)
+        group.install(batch, meta, lambda: group.machine.restore(meta, group.snapshots.staged()))
         group.engine.write(batch)

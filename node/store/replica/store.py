@@ -13,6 +13,7 @@ import itertools
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from cluster.api import NotLeader
 from cluster.interfaces import (
@@ -24,6 +25,7 @@ from cluster.interfaces import (
     Entry,
     EntryKind,
     FrozenState,
+    Loading,
     LogStore,
     WriteBatch,
 )
@@ -273,10 +275,19 @@ class PartitionStore:
         """Loads a checkpoint. Index rows of later entries may already exist. Those entries were
         committed, so applying them writes the same rows again."""
         if meta is None:
-            self.machine = PartitionMachine(self._first_machine_version)
+            self._adopt(None, PartitionMachine(self._first_machine_version))
+        else:
+            self._adopt(meta, PartitionMachine.restored(meta.index, segments))
+
+    def load(self, meta: CheckpointMeta, segments: Iterable[tuple[bytes, bytes]]) -> Loading:
+        for machine in PartitionMachine.restoring(meta.index, segments):
+            yield None if machine is None else partial(self._adopt, meta, machine)
+
+    def _adopt(self, meta: CheckpointMeta | None, machine: PartitionMachine) -> None:
+        self.machine = machine
+        if meta is None:
             self._finished = FinishedEntries()
         else:
-            self.machine = PartitionMachine.restored(meta.index, segments)
             self._live_index = meta.live_index
             last = min(meta.index, self._log.last_index)  # A catch-up copies only records.
             self._finished = FinishedEntries(range(self._log.first_index, last + 1))

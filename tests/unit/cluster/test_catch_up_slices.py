@@ -18,6 +18,9 @@ from cluster.raft.state import RaftOptions
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
 from node.partition.commands import Append
+from node.partition.machine import PartitionMachine
+from node.partition.redis_streams.idempotence import IdempotenceWindow, Remembered
+from node.store.replica.store import PartitionStore
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.tail_cache import TailBudget
 from tests.unit.store.replica.test_partition_store import GROUP, Node
@@ -195,3 +198,28 @@ async def test_a_catch_up_ends_when_it_is_not_needed_any_more(node: Node, tmp_pa
         fetch(group, arrived, tasks, asyncio.Event())
     assert arrived.taken == len(arrived.chunks) // 2
     assert not group.checkpointing
+
+
+@pytest.mark.parametrize("is_needed", [False, True])
+async def test_a_checkpoint_is_loaded_in_steps_and_installed_only_if_still_needed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_needed: bool
+) -> None:
+    group, source = receiving(tmp_path / "receiver"), PartitionMachine()
+    for n in range(500):
+        source.idempotence.remember(b"%016d" % n * 2, Remembered(n, 0))
+    segments = [(name, data) for name, data in source.freeze().changed_segments() if data]
+    meta = CheckpointMeta(ENTRIES, 1, Configuration.of([1, 2]), ENTRIES + 1)
+    arrived = Arrived([CatchUpChunk(meta=meta, segments=segments), CatchUpChunk(done=True)])
+    store, loaded = cast("PartitionStore", group.machine), asyncio.Queue[bytes]()
+    monkeypatch.setattr(
+        IdempotenceWindow, "restore", lambda _, name, _data: loaded.put_nowait(name)
+    )
+    async with asyncio.timeout(60), TaskGroup("test") as tasks:
+        fetch(group, arrived, tasks, asyncio.Event())
+        await loaded.get()
+        assert loaded.qsize() < 100
+        assert store.machine.applied_index == 0
+        if not is_needed:
+            group.core.install = None
+    assert (loaded.qsize() == 500) == is_needed
+    assert store.machine.applied_index == group.checkpoint_index == (ENTRIES if is_needed else 0)
