@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from threading import Thread
 
 from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
 
@@ -16,6 +17,7 @@ _MEMBER = {
     "heartbeat.interval.ms": 300,
 }
 _LEAVE_S = 0.2
+_DESTROY_S = 20.0
 
 
 class KafkaSession:
@@ -78,7 +80,10 @@ class KafkaSession:
             self._destroy()
 
     def _destroy(self) -> None:
-        del self._consumer
+        """librdkafka's destructor can spin forever, so it runs where it cannot block the run."""
+        thread = Thread(target=delattr, args=(self, "_consumer"), daemon=True)
+        thread.start()
+        thread.join(_DESTROY_S)
 
     def _poll(self) -> None:
         self._polled.clear()
