@@ -124,14 +124,14 @@ class _Loopback:
             wake=self._nothing,
             drain=self._wait,
             withdraw=self._wait,
-            **dict.fromkeys(("acknowledge", "poison", "expire"), self._settle),
+            **dict.fromkeys(("settle", "expire"), self._settle),
         )
 
     def watch_temporaries(self, listener: Callable[[Destination, bool], None]) -> object:
         listener(Destination(Kind.TEMPORARY_QUEUE, "c:1"), True)
         return self._nothing
 
-    def _settle(self, tag: int, cumulative: bool, first: int = 0, **_: object) -> int:
+    def _settle(self, tag: int, *_: object, cumulative: bool, first: int = 0, **__: object) -> int:
         return tag - first + 1 if cumulative else 1
 
     async def _wait(self, *_: object) -> None:

@@ -88,6 +88,11 @@ class _Echo:
 
     def __init__(self) -> None:
         self._receivers: list[Receiver] = []
+        self.client_id = ""
+
+    async def claim_client_id(self, client_id: str, *_: object) -> None:
+        await self._wait()
+        self.client_id = client_id
 
     def connect(self, *_: object) -> _Echo:
         return self
@@ -103,7 +108,7 @@ class _Echo:
         self._receivers.append(receiver)
         if options.is_browser:
             receiver.browsed()
-        methods = ("wake", "close", "tag_of", "acknowledge", "poison", "release")
+        methods = ("wake", "close", "tag_of", "settle")
         return SimpleNamespace(unacknowledged=1, **dict.fromkeys(methods, self._one))
 
     def _one(self, *_: object, **__: object) -> int:
@@ -113,7 +118,7 @@ class _Echo:
         await asyncio.sleep(0.001)
 
     begin = rollback = resume = _one
-    claim_client_id = create_temporary = remove_durable = commit = flush = close = _wait
+    create_temporary = remove_durable = commit = flush = close = _wait
 
 
 async def _anyone(operation: str, context: RequestContext) -> Ticket:

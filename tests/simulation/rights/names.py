@@ -33,6 +33,7 @@ class Draw(Random):
         self._last_name = ""
         self.is_foreign = False  # The command has named a resource of the other team.
         self.is_contested = False  # It has named something that belongs to its first user.
+        self.has_random_answer = False
 
     def chance(self, probability):
         return self.random() < probability

@@ -106,7 +106,8 @@ class _Run:
             return
         # A command may have effects of its own, or a random answer as RANDOMKEY has. Only a
         # difference that keeps following the name counts.
-        for word, expected in ((EXISTING, existing), (MISSING, missing)) * _CONFIRMATIONS:
+        repeats = _CONFIRMATIONS if draw.has_random_answer else 1
+        for word, expected in ((EXISTING, existing), (MISSING, missing)) * repeats:
             if (await outcome(word))[1] != expected:
                 return
         text = f"command {seed}: {_difference(existing, missing)}"

@@ -5,10 +5,10 @@ import pytest
 from tests.simulation.whole.run import run_seed
 from tests.tiers import tiered
 
-SEEDS_PER_TEST = 2
+SEEDS_PER_TEST = 5
 
 
-@pytest.mark.parametrize("seeds", tiered(range(0, 40, SEEDS_PER_TEST), longer=9))
+@pytest.mark.parametrize("seeds", tiered(range(0, 40, SEEDS_PER_TEST), longer=3))
 def test_every_record_is_accounted_for_and_every_delivery_keeps_the_rules(seeds):
     reports = [run_seed(seed) for seed in range(seeds, seeds + SEEDS_PER_TEST)]
     assert "".join(report.failure() for report in reports) == ""

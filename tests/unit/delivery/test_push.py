@@ -27,8 +27,8 @@ def test_only_a_sustained_rate_leases_ahead():
 
 def test_settlements_merge_into_ranges_by_lease_and_action():
     holdings, ack = PartitionHoldings(2), Disposition.ACKNOWLEDGE
-    holdings.unsent += [(7, ack, 12), (8, ack, 20), (7, ack, 10), (7, None, 13), (7, ack, 11)]
-    holdings.unsent += [(7, ack, 14), (7, Disposition.REJECT, 15)]
+    holdings.unsent += [(7, ack, 12), (8, ack, 20), (7, ack, 10), (7, Disposition.RETURN, 13)]
+    holdings.unsent += [(7, ack, 11), (7, ack, 14), (7, Disposition.REJECT, 15)]
     assert [
         (one.lease_id, one.WhichOneof("action"), [(run.first, run.last) for run in one.ranges])
         for one in holdings.next_settle().settlements
@@ -42,7 +42,7 @@ def test_settlements_merge_into_ranges_by_lease_and_action():
 
 def test_a_request_takes_no_more_settlements_than_a_leader_accepts():
     holdings = PartitionHoldings(0)
-    holdings.unsent += [(number, None, number) for number in range(SETTLEMENTS_MAX + 1)]
+    holdings.unsent += [(n, Disposition.RETURN, n) for n in range(SETTLEMENTS_MAX + 1)]
     assert len(holdings.next_settle().settlements) == SETTLEMENTS_MAX
     holdings.confirm()
     assert (holdings.confirmed, len(holdings.unsent)) == (SETTLEMENTS_MAX, 1)

@@ -59,6 +59,7 @@ async def command(session, draw):
     client = await _client(session)
     key, group = ("lent.log", "eu") if draw.chance(0.3) else (draw.name(), draw.subscription())
     commands = [_words(draw, key, group) for _ in range(draw.randint(1, 3))]
+    draw.has_random_answer = ["RANDOMKEY"] in commands
     if draw.chance(0.15):
         commands = [["MULTI"], *commands, ["EXEC"]]
     async with attempt(ConnectionError):
