@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
@@ -62,7 +63,10 @@ class RocksBackend:
 
     async def sync(self) -> None:
         await self.rocks.sync()
-        self._synced = {log.stat().st_ino: log.read_bytes() for log in self._logs()}
+        self._synced = {}
+        for log in self._logs():
+            with suppress(FileNotFoundError):  # A background flush deletes the logs it replaces.
+                self._synced[log.stat().st_ino] = log.read_bytes()
 
     async def wear(self, random: Random) -> None:
         for _ in range(2_000):  # 40 MB: several logs
@@ -77,14 +81,11 @@ class RocksBackend:
         before = self._folder
         self._run += 1
         self._folder = self._path / f"run-{self._run}"
-        copy_at_rest(before, self._folder)
-        synced = {
-            log.name: self._synced.get(log.stat().st_ino, b"")
-            for log in (before / "engine").glob("*.log")
-        }
+        inodes = copy_at_rest(before, self._folder)
         self.rocks.close()
         for log in self._logs():
-            log.write_bytes(cut(synced[log.name], log.read_bytes(), random))
+            synced = self._synced.get(inodes[log.name], b"")
+            log.write_bytes(cut(synced, log.read_bytes(), random))
         self.rocks = RocksEngine.open(
             self._folder / "engine", mark_path=self._folder / "durable.mark", settings=SMALL
         )
@@ -97,8 +98,11 @@ class RocksBackend:
         return sorted((self._folder / "engine").glob("*.log"))
 
 
-def copy_at_rest(source: Path, target: Path) -> None:
-    """As it is between two of its compactions, which a real crash cannot tear apart either."""
+def copy_at_rest(source: Path, target: Path) -> dict[str, int]:
+    """Copies the folder between two compactions, which a real crash cannot tear apart either.
+
+    Returns the inodes of the engine's original files by name.
+    """
 
     def content() -> list[tuple[str, int, int]]:
         files = [(path.name, path.stat()) for path in sorted((source / "engine").iterdir())]
@@ -109,7 +113,7 @@ def copy_at_rest(source: Path, target: Path) -> None:
             before = content()
             shutil.copytree(source, target)
             if content() == before:
-                return
+                return {name: inode for name, inode, _ in before}
         except (FileNotFoundError, shutil.Error):
             pass  # a file of before a compaction went meanwhile
         shutil.rmtree(target, ignore_errors=True)
