@@ -9,6 +9,7 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
+from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -69,13 +70,28 @@ class SupplyReporter(LeaderPart):
         self._updated.clear()
         await self._updated.wait()
 
+    async def wait_for_report(self, timeout_s: float) -> None:
+        """Returns when records are reported for any session, the leader ends, or time is up.
+
+        Thousands of pulls may wait here. They stay out of `_waits`, which every new wait reviews.
+        """
+        found = asyncio.Event()
+
+        def watcher(report: pb.SupplyReport | RequestRefused) -> None:
+            if isinstance(report, RequestRefused) or (report.records and not report.session_id):
+                found.set()
+
+        if self._has_ended:
+            return
+        self.watch(watcher)
+        self._wake()
+        try:
+            await wait_at_most(timeout_s, found.wait())
+        finally:
+            self.watchers.pop(watcher, None)
+
     async def wait_for_records(
-        self,
-        timeout_s: float,
-        count_records: CountRecords | None = None,
-        *,
-        since_ms: int = 0,
-        records: int = 0,
+        self, timeout_s: float, count_records: CountRecords, *, since_ms: int, records: int
     ) -> bool:
         """Returns True when there are records or the leader ends, and False after the timeout.
 
@@ -83,7 +99,7 @@ class SupplyReporter(LeaderPart):
         longer leave some. Nothing is leased to it, so it takes no record along if it leaves.
         """
         woken = asyncio.get_running_loop().create_future()
-        wait = _Wait(since_ms, records, count_records or self._count_reported, woken)
+        wait = _Wait(since_ms, records, count_records, woken)
         if not self._waits:
             self._store.listeners.append(self._review_soon)
             self._wake()
@@ -100,9 +116,6 @@ class SupplyReporter(LeaderPart):
             if not self._waits:
                 self._store.listeners.remove(self._review_soon)
                 self.watchers.pop(self._review_soon, None)
-
-    def _count_reported(self) -> tuple[int, float]:
-        return 0 if self._report.session_id else self._report.records, inf
 
     def _review_soon(self, _report: object = None) -> None:
         if self._timer is not None:

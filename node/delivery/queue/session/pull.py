@@ -350,7 +350,7 @@ class PullService:
         if request.wait_ms and not holds:
             leader.lifetime.waiting_pulls += 1
             try:
-                await leader.supply.wait_for_records(request.wait_ms / 1000)
+                await leader.supply.wait_for_report(request.wait_ms / 1000)
             finally:
                 leader.lifetime.waiting_pulls -= 1
         return own.PullLookResponse(
