@@ -7,8 +7,8 @@ an entry id. The topic's dedup window can do none of that. Names arrive as diges
 from __future__ import annotations
 
 import struct
+from binascii import hexlify
 from collections.abc import Callable, Iterable
-from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -109,8 +109,9 @@ class IdempotenceWindow:
         self._forget([producer for producer, ms in self._last_ms.items() if ms <= cutoff_ms])
         if (excess := self._count - (kept := MESSAGES_MAX * 9 // 10)) > 0:
             newest_ms = sorted(self._last_ms.values())[:excess][-1]  # Each has at least one row.
-            oldest = sorted((ms, one) for one, ms in self._last_ms.items() if ms <= newest_ms)
-            self._forget(producer for _, producer in oldest if self._count > kept)
+            oldest = sorted(one for one, ms in self._last_ms.items() if ms <= newest_ms)
+            oldest.sort(key=self._last_ms.__getitem__)  # Sorting tuples is several times slower.
+            self._forget(producer for producer in oldest if self._count > kept)
 
     def _forget(self, producers: Iterable[bytes]) -> None:
         for producer in producers:
@@ -127,8 +128,9 @@ class IdempotenceWindow:
         changed, self._changed = self._changed, {}
         for producer in changed:
             messages = self._producers.get(producer)
-            encode = partial(_encode, messages.copy()) if messages else None
-            frozen.append((_PRODUCER_PREFIX + producer.hex().encode(), encode))
+            # Joining the rows now costs less than copying them for later.
+            encode = b"".join((VERSION_BYTE, *messages.values())).__bytes__ if messages else None
+            frozen.append((_PRODUCER_PREFIX + hexlify(producer), encode))
         head = (self.duration_s, self.size_max, self.added, self.repeated, self._swept_ms)
         if head != self._stored_head:
             self._stored_head, data = head, VERSION_BYTE + _HEAD.pack(*head)
@@ -146,7 +148,3 @@ class IdempotenceWindow:
         for row in reader.rest(_ROW):
             messages[row[0]], self._last_ms[producer] = _ROW.pack(*row), row[2]
         self._count += len(messages)
-
-
-def _encode(messages: dict[bytes, bytes]) -> bytes:
-    return VERSION_BYTE + b"".join(messages.values())
