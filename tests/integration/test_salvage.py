@@ -14,6 +14,8 @@ import pytest
 import pytest_asyncio
 
 from node.local_cluster import LocalCluster
+from node.store.salvage.checksums import Damage
+from node.store.salvage.tables import BLOB, Table
 from quorumq import QuorumqError, connect
 from tests import file_damage
 from tests.integration.command import Ended, quorumq
@@ -169,6 +171,19 @@ async def test_a_single_node_keeps_what_is_intact(original, kind, fault, seed):
         assert not lost
     elif fault == "overwrite":
         assert lost <= 40
+
+
+@pytest.mark.longer
+async def test_large_records_outlive_the_table_that_locates_them(original):
+    def located(path):
+        return sum(one.kind == BLOB for one in Table(path, Damage()).versions())
+
+    cluster, directory = single_node_with(original)
+    max(directory.glob(file_damage.KINDS["table"]), key=located).unlink()
+    async with cluster, connect(cluster.servers) as client:
+        await until_healthy(client)
+        found = [await records_of(client, one.name) for one in await client.admin.list_topics()]
+    assert original.records["large"] in found
 
 
 async def fails_to_read(client, topic):

@@ -47,16 +47,22 @@ class PartitionLoss:
     open_transactions: int = 0
 
 
+def is_whole(stored: StoredReplica, machine_version: int) -> bool:
+    """Returns whether every record of the checkpoint is readable, and no later one is known."""
+    if not (stored.log and stored.log.last_index):
+        return False
+    index, machine = RecordIndex(stored.engine, stored.group_id), _restored(stored, machine_version)
+    if (last := index.last()) is not None and last.entry_index > stored.log.last_index:
+        return False
+    return not any(_unindexed(machine, index)) and not any(_unreadable(stored, machine, index))
+
+
 def salvage_partition(
     stored: StoredReplica, *, replica_id: int, machine_version: int, queues: Iterable[str]
-) -> PartitionLoss | None:
-    """Returns None if the replica needs no change. `queues` has the ids of its subscriptions."""
+) -> PartitionLoss:
+    """Rebuilds a replica that is not whole. `queues` has the ids of its subscriptions."""
     index, loss = RecordIndex(stored.engine, stored.group_id), PartitionLoss()
-    machine = PartitionMachine(machine_version)
-    if (checkpoint := stored.checkpoint) is not None:
-        machine = PartitionMachine.restored(checkpoint.index, stored.segments)
-    if stored.log and stored.log.last_index and _is_whole(stored, machine, index):
-        return None
+    checkpoint, machine = stored.checkpoint, _restored(stored, machine_version)
     replay = _Replay(stored, machine, index, loss)
     if checkpoint is not None and any(_unindexed(machine, index)):
         history = _Replay(stored, PartitionMachine(machine_version), index, loss)
@@ -101,12 +107,10 @@ def has_appends(stored: StoredReplica) -> bool:
     return any(isinstance(_command(entry), c.Append) for entry in stored.entries())
 
 
-def _is_whole(stored: StoredReplica, machine: PartitionMachine, index: RecordIndex) -> bool:
-    """Returns whether every record of the checkpoint is readable, and no later one is known."""
-    assert stored.log is not None
-    if (last := index.last()) is not None and last.entry_index > stored.log.last_index:
-        return False
-    return not any(_unindexed(machine, index)) and not any(_unreadable(stored, machine, index))
+def _restored(stored: StoredReplica, machine_version: int) -> PartitionMachine:
+    if stored.checkpoint is None:
+        return PartitionMachine(machine_version)
+    return PartitionMachine.restored(stored.checkpoint.index, stored.segments)
 
 
 def _unindexed(machine: PartitionMachine, index: RecordIndex) -> Iterator[Range]:

@@ -52,12 +52,18 @@ class StoredReplica:
             self.log = log if self._is_continuous(log) else None
         self._layout = LogMeta(segments=self._generations())
 
-    @cached_property
-    def first_index(self) -> int:
-        """The index from which the log had no gaps before it was damaged."""
+    @property
+    def recorded_first_index(self) -> int | None:
         if (row := self.engine.get(keys.group_key(self.group_id, keys.LOG_META))) is not None:
             with contextlib.suppress(ValueError):
                 return LogMeta.decode(row).first_index
+        return None
+
+    @cached_property
+    def first_index(self) -> int:
+        """The index from which the log had no gaps before it was damaged."""
+        if (recorded := self.recorded_first_index) is not None:
+            return recorded
         first = last = 0
         for entry in self.entries():
             first, last = first if entry.index == last + 1 else entry.index, entry.index
@@ -89,8 +95,11 @@ class StoredReplica:
                 with contextlib.suppress(ValueError):
                     yield name, log_meta.unseal(row)
 
+    def entry_key(self, index: int) -> bytes:
+        return self._key(self._layout.generation_of(index), index)
+
     def entry(self, index: int) -> Entry | None:
-        row = self.engine.get(self._key(self._layout.generation_of(index), index))
+        row = self.engine.get(self.entry_key(index))
         try:
             return None if row is None else Entry.decode(index, row)
         except ValueError:

@@ -14,10 +14,12 @@ from cluster.interfaces import Engine
 from cluster.salvaged import mark_salvaged
 from node.store.metadata.catalog import TopicCatalog
 from node.store.replica.local import REPLICA_IDENTITY
+from node.store.salvage.blob_entries import BlobEntries
 from node.store.salvage.catalog import SalvagedCatalog
 from node.store.salvage.partition import (
     PartitionLoss,
     has_appends,
+    is_whole,
     salvage_partition,
     surviving_end,
 )
@@ -34,7 +36,10 @@ class Replicas:
     `findings` describes the losses.
     """
 
-    def __init__(self, engine: Engine, known: FolderIdentity) -> None:
+    def __init__(
+        self, engine: Engine, known: FolderIdentity, blobs: BlobEntries | None = None
+    ) -> None:
+        self._blobs = blobs
         self._engine = engine
         self._known = known
         self._rebuilt: dict[int, int] = {}  # lost entries by replica id
@@ -109,17 +114,19 @@ class Replicas:
             return  # The data belongs to a former replica, which the node will delete.
         engine.open_batch().put(identity_key, identity)
         assert group is not None
-        stored = StoredReplica(engine, group_id)
-        loss = salvage_partition(
-            stored,
-            replica_id=replica_id,
-            machine_version=group.machine_version,
-            queues=[row.subscription_id for row in catalog.queues_of(group.owner)],
-        )
+        stored, version = StoredReplica(engine, group_id), group.machine_version
+        is_damaged, is_alone = not is_whole(stored, version), len(group.replicas) == 1
+        if is_damaged and self._blobs and self._blobs.restore(stored, is_only_replica=is_alone):
+            stored = StoredReplica(engine, group_id)
+            is_damaged = not is_whole(stored, version)
         topic = catalog.topic(group.owner)
         assert topic is not None
         name = f"{topic.name} {group.partition}"
-        if loss is not None:
+        if is_damaged:
+            queues = [row.subscription_id for row in catalog.queues_of(group.owner)]
+            loss = salvage_partition(
+                stored, replica_id=replica_id, machine_version=version, queues=queues
+            )
             stored = StoredReplica(engine, group_id)  # It has been rewritten.
             self._rebuilt[replica_id] = loss.lost_entries
             self.findings += (f"{name}: {one}" for one in _describe(loss))

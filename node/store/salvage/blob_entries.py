@@ -1,0 +1,89 @@
+"""Recovers large log entries whose rows in the tables are lost.
+
+A table holds only the location of a large value, so one lost block can hide hundreds of intact
+batches. Blob files repeat the keys, but have no sequence numbers, and also contain values that were
+deleted or overwritten. A blob is therefore used only where the replica shows that it belongs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from array import array
+from bisect import bisect
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+
+from cluster.interfaces import Entry
+from node.store.salvage.checksums import crc
+from node.store.salvage.replica import StoredReplica
+from node.store.salvage.tables import read_at
+from node.store.storage import keys
+from node.store.storage.record_index import RecordIndex
+
+_FILE_HEADER_BYTES = 30
+# This has the sizes of the key and the value, the CRC of the first 24 bytes, and that of the rest.
+_RECORD_HEADER = struct.Struct("<QQ8xII")
+_KEY_BYTES = len(keys.index_key(keys.entry_prefix(0, 0), 0))
+
+
+class BlobEntries:
+    """Reads the blob files in an engine's directory, once a replica needs them."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def restore(self, stored: StoredReplica, *, is_only_replica: bool) -> bool:
+        """Writes the missing entries that it finds, and returns whether there were any."""
+        terms = {entry.index: entry.term for entry in stored.entries()}
+        surviving = [*terms, 2**64]
+        indexed = {row.entry_index for row in RecordIndex(stored.engine, stored.group_id).rows(0)}
+        first_index = stored.recorded_first_index or 1
+        for key, value in self._of_group(stored.group_id):
+            index = int.from_bytes(key[-8:])
+            is_wanted = index >= first_index or index in indexed
+            if not is_wanted or index in terms or key != stored.entry_key(index):
+                continue
+            with contextlib.suppress(ValueError):
+                term = Entry.decode(index, value).term
+                # Another leader may have overwritten it, unless its own wrote a later entry too.
+                if is_only_replica or term == terms.get(surviving[bisect(surviving, index)]):
+                    terms[index] = term
+                    batch = stored.engine.new_batch()
+                    batch.put(key, value)
+                    stored.engine.write(batch)
+        return len(terms) >= len(surviving)
+
+    def _of_group(self, group_id: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the keys and values that are intact, beginning with the newest file."""
+        for path, offsets in self._places.get(group_id, {}).items():
+            for at in offsets:
+                header = read_at(path, at, _RECORD_HEADER.size)
+                _, size, _, stored_crc = _RECORD_HEADER.unpack(header)
+                data = read_at(path, at + len(header), _KEY_BYTES + size)
+                if crc(data) == stored_crc:
+                    yield data[:_KEY_BYTES], data[_KEY_BYTES:]
+
+    @cached_property
+    def _places(self) -> dict[int, dict[Path, array[int]]]:
+        """Maps each group to the offsets of its entries in each file."""
+        places: dict[int, dict[Path, array[int]]] = {}
+        paths = self._directory.glob("*.blob")
+        for path in sorted(paths, key=lambda path: path.stem.zfill(20), reverse=True):
+            for at, key in _keys(path):
+                if len(key) == _KEY_BYTES and key[8:9] == keys.ENTRY:
+                    of_group = places.setdefault(int.from_bytes(key[:8]), {})
+                    of_group.setdefault(path, array("Q")).append(at)
+        return places
+
+
+def _keys(path: Path) -> Iterator[tuple[int, bytes]]:
+    """Yields the offset and the key of each record, up to the footer or a damaged header."""
+    at, size = _FILE_HEADER_BYTES, _RECORD_HEADER.size
+    while len(head := read_at(path, at, size + _KEY_BYTES + 1)) > size:
+        key_bytes, value_bytes, header_crc, _ = _RECORD_HEADER.unpack_from(head)
+        if crc(head[:24]) != header_crc:
+            return
+        yield at, head[size : size + key_bytes]
+        at += size + key_bytes + value_bytes
