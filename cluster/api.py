@@ -23,6 +23,7 @@ from cluster.controller.apply_members import refuse_worker
 from cluster.controller.catalog import Catalog
 from cluster.controller.codec import Codec
 from cluster.controller.leader_balance import BalanceOptions, LeaderBalance
+from cluster.controller.leader_reach import LeaderReach
 from cluster.controller.losses import loss_of, lost_with
 from cluster.controller.machine import CatalogMachine
 from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
@@ -213,6 +214,7 @@ class Cluster:
         self.driver = PartitionDriver(host, self.catalog, self.controller.propose)
         self.reconciler = Reconciler(host, self.machine, self.controller.propose)
         self._balance = LeaderBalance(host, self.machine, self.driver.ask_transfer, options.balance)
+        self._leader_reach = LeaderReach(host, self.machine, self.driver.ask_transfer)
         self.machine.on_change(self._catalog_changed)
         self.calls.serve(REGISTER, self._register)
 
@@ -263,6 +265,7 @@ class Cluster:
         self._tasks.start(self.driver.run(), name="driver")
         self._tasks.start(self.reconciler.run(), name="reconciler")
         self._tasks.start(self._balance.run(), name="leader-balance")
+        self._tasks.start(self._leader_reach.run(), name="leader-reach")
         if self.host.salvage_marks.below:
             self._tasks.start(self._resume(), name="resumption")
 

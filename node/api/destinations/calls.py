@@ -146,6 +146,17 @@ class DestinationApi:
         self._watchers[listener] = None
         return partial(self._watchers.pop, listener, None)
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the routes to replicated destinations are provisional, and no others valid."""
+        return self._routing.barrier.is_cut_off
+
+    async def join(self) -> None:
+        """Works like `catch_up`, but also returns when this node `is_cut_off`."""
+        with AS_REFUSALS:
+            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
+            await self._routing.barrier.join()
+
     async def catch_up(self, context: RequestContext, *, is_thorough: bool = False) -> None:
         """Waits for the destinations whose creation an ActiveMQ client has seen. With
         `is_thorough` it asks the controller, so that those of all protocols are known."""
@@ -431,7 +442,7 @@ class DestinationApi:
     def _route(self, namespace: str, queue: RoutedQueue) -> Route:
         exchange = self._catalog.exchange(namespace, DEFAULT_EXCHANGE)
         assert exchange is not None, "every namespace has it"
-        return Route(exchange, [queue])
+        return Route(exchange, [queue], is_provisional=self.is_cut_off and queue.target is None)
 
     def _topic_target(self, namespace: str, topic: Topic) -> SendTarget:
         route = self._route(namespace, RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id))

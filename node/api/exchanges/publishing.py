@@ -84,7 +84,7 @@ class ExchangePublisher:
         self._context = ticket.context
         self._user = ticket.context.restricted_user
         self._namespace = ticket.context.namespace
-        self._is_current = core.barrier.is_current
+        self._barrier = core.barrier
         self._router = core.router
         self._sequence = CopySequence(core.work, ignores_subscribers=True, on_refusal=on_refusal)
         self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
@@ -102,7 +102,10 @@ class ExchangePublisher:
         self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
     ) -> Route | None:
         """Returns the queues for a message, or None if `resolve` has to decide."""
-        if not self._is_current() or self._ticket.revocation is not None or len(keys) > KEYS_MAX:
+        is_current = self._barrier.is_current()
+        if not is_current and (exchange or not self._barrier.is_cut_off):
+            return None
+        if self._ticket.revocation is not None or len(keys) > KEYS_MAX:
             return None
         if self._context.authorizer is not None:
             try:
@@ -116,6 +119,8 @@ class ExchangePublisher:
             return None
         if route is None or route.exchange.is_internal:
             return None
+        if not is_current:
+            return _provisional(route, keys)
         return route if route.is_routed or exchange or hash(keys) in self._missing else None
 
     async def resolve(
@@ -132,10 +137,12 @@ class ExchangePublisher:
             await self._admission.authorize(ticket, None, lambda *_: self._rights(exchange, keys))
             # Each message is authorized by itself, so losing one right must not end the caller.
             ticket.permissions.clear()
+            if exchange == DEFAULT_EXCHANGE and (route := await self._while_cut_off(keys)):
+                return route
             await self._core.topology.exchange(self._namespace, exchange, deadline)
             if exchange == DEFAULT_EXCHANGE:
                 await self._look_for(keys, deadline)
-            await self._core.barrier.catch_up(deadline)
+            await self._barrier.catch_up(deadline)
             # All publishers that have waited for the controller continue at the same moment.
             await self._core.copies.link_room()
         try:
@@ -157,7 +164,8 @@ class ExchangePublisher:
     def may_send(self, route: Route) -> bool:
         """Replaces `route` for a caller that has a route to one topic or queue. If it returns
         False, `admit` has to decide."""
-        if not self._is_current() or self._ticket.revocation is not None:
+        is_valid = self._barrier.is_current() or route.is_provisional
+        if not is_valid or self._ticket.revocation is not None:
             return False
         is_free = self._context.authorizer is None
         return is_free or all(map(self._context.has, _sending_rights(route)))
@@ -255,6 +263,15 @@ class ExchangePublisher:
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
 
+    async def _while_cut_off(self, keys: tuple[str, ...]) -> Route | None:
+        """Returns a route through the default exchange if it must not wait for the controller."""
+        await self._core.topology.join()
+        if not self._barrier.is_cut_off:
+            return None
+        route = await self._router.resolve(self._namespace, DEFAULT_EXCHANGE, keys, tuple)
+        require(self._context, self._rights(DEFAULT_EXCHANGE, keys))
+        return route and _provisional(route, keys)
+
     async def _look_for(self, keys: tuple[str, ...], deadline: Deadline) -> None:
         """Asks the controller once about unknown queues, because CreateSubscription can make one
         without waiting for the other nodes."""
@@ -311,6 +328,14 @@ class ExchangePublisher:
             self._admission.record_denial(self._ticket.operation, self._context, refused)
             return refused
         return None
+
+
+def _provisional(route: Route, keys: tuple[str, ...]) -> Route | None:
+    """Returns None unless each key names a replicated queue. An unknown queue may have been created
+    meanwhile, and a transient one drops the messages for its predecessor without a refusal."""
+    if route.targets or len(route.destinations) < len(set(keys)):
+        return None
+    return Route(route.exchange, route.destinations, is_provisional=True)
 
 
 def _sending_rights(route: Route) -> list[Permission]:

@@ -4,6 +4,9 @@ A node routes only while it has a lease from the controller's leader. To get one
 with everything that was committed before it asked. A change is acknowledged when every holder of
 a lease has either applied it or lost the lease. A lease outlasts an election, so publishing
 continues meanwhile, and a dead node delays changes only until its lease ends.
+
+A node that is cut off from the controller still sends to the replicated queues and topics that a
+message names, because that involves no binding.
 """
 
 from __future__ import annotations
@@ -44,9 +47,13 @@ _SHOWS = peer_method("routing.shows", TopologyVersion, Empty)
 
 
 class TopologyBarrier:
-    """Holds this node's lease, and grants those of all nodes while it leads the controller."""
+    """Holds this node's lease, and grants those of all nodes while it leads the controller.
+
+    `is_cut_off` is true from the time that `join` has waited in vain until the next lease.
+    """
 
     def __init__(self, cluster: Cluster, tasks: TaskGroup) -> None:
+        self.is_cut_off = False
         self._cluster = cluster
         self._now = asyncio.get_running_loop().time
         self._valid_until = self._used_at = -math.inf
@@ -81,11 +88,12 @@ class TopologyBarrier:
     async def join(self) -> None:
         """Makes `spread` wait for this node while it has contact with the controller's leader.
 
-        Unlike `catch_up`, this waits only briefly and only for the first lease, and never fails.
+        Unlike `catch_up`, this never fails. It waits briefly, and not at all while `is_cut_off`.
         """
-        if not self.is_current() and not self._is_wanted.is_set():
+        if not (self.is_current() or self.is_cut_off):
             with suppress(RequestRefused):
                 await self.catch_up(Deadline(_ATTEMPT_S))
+            self.is_cut_off = not self.is_current()
 
     async def spread(self) -> None:
         """Returns when no node routes by an older catalog than this one's, within about LEASE_S."""
@@ -114,7 +122,7 @@ class TopologyBarrier:
     async def _take_lease(self) -> None:
         asked_at, request = self._now(), RoutingLeaseRequest(node_id=self._cluster.node_id)
         await self._shows(await self._ask_leader(_LEASE, request, _ATTEMPT_S))
-        self._valid_until = asked_at + LEASE_S
+        self._valid_until, self.is_cut_off = asked_at + LEASE_S, False
 
     async def _ask_leader(self, method: PeerMethod[Q, R], request: Q, wait_s: float) -> R:
         leadership = self._cluster.leader_of(CONTROLLER_GROUP_ID)

@@ -88,6 +88,12 @@ class _Completion:
         if refused is not None:
             self.refused[place] = refused
 
+    def queue_deleted(self, place: int) -> None:
+        if self.messages[place].route.is_provisional:
+            self.fail(place, deleted_while_cut_off())
+        else:
+            self.miss(place)
+
     def answer(self) -> None:
         self.unanswered -= 1
         if self.unanswered:
@@ -188,7 +194,7 @@ class CopySender:
         """Sends the messages that have no entry in `failures`.
 
         `done` gets the completed list in a later turn of the event loop. A queue that has been
-        deleted since the message was routed is not a failure.
+        deleted since the message was routed is not a failure, unless the route is provisional.
         """
         completion = _Completion(messages, failures, done, self._work, sequence)
         submit = partial(
@@ -247,7 +253,7 @@ class CopySender:
                 yield _QUEUE_US + _COPY_US * len(to_topic)
             if (topic := self._catalog.topic_by_id(topic_id)) is None:
                 for place in to_topic:
-                    completion.miss(place)
+                    completion.queue_deleted(place)
                 continue
             completion.sequence.last_topics.append(topic)
             for has_ids, run in groupby(to_topic, lambda n: messages[n].has_dedup_id):
@@ -299,7 +305,7 @@ class CopySender:
             if isinstance(outcome, RequestRefused):
                 # The partition's leader may learn of a deletion before this node does.
                 if is_deleted or outcome.reason in _DELETED:
-                    completion.miss(place)
+                    completion.queue_deleted(place)
                 else:
                     self._refused(completion, topic.topic_id, topic.name, place, outcome)
         completion.answer()
@@ -331,6 +337,11 @@ class CopySender:
                 completion.miss(place, refused)
                 return
         completion.fail(place, refused)
+
+
+def deleted_while_cut_off() -> RequestRefused:
+    text = "the destination was deleted while this node had no contact with the controller"
+    return RequestRefused("OPERATION_CONFLICT", text, retriable=True)
 
 
 async def answered(

@@ -75,7 +75,11 @@ class RoutedQueue:
 
 
 class Route:
-    """Lists the queues that receive a message. Instances are shared and must not be changed."""
+    """Lists the queues that receive a message. Instances are shared and must not be changed.
+
+    A route `is_provisional` if it was found without a lease. Its queue may have been replaced by
+    another of that name before the message was sent, so a deleted queue fails the message.
+    """
 
     __slots__ = (
         "delayed",
@@ -83,13 +87,21 @@ class Route:
         "exchange",
         "extra_copies",
         "field",
+        "is_provisional",
         "is_routed",
         "targets",
         "topic_ids",
     )
 
-    def __init__(self, exchange: StoredExchange, destinations: Sequence[RoutedQueue]) -> None:
+    def __init__(
+        self,
+        exchange: StoredExchange,
+        destinations: Sequence[RoutedQueue],
+        *,
+        is_provisional: bool = False,
+    ) -> None:
         self.exchange = exchange
+        self.is_provisional = is_provisional
         self.destinations = destinations
         self.is_routed = bool(destinations)
         # Queues that share a topic all see the one copy in it.

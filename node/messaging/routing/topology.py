@@ -66,6 +66,11 @@ class RoutingTopology:
         await self._router.ensure_cluster_version(features.ROUTING)
         return await self._access.fresh(deadline)
 
+    async def join(self) -> None:
+        """Returns when this node either has a lease or is cut off from the controller."""
+        await self._router.ensure_cluster_version(features.ROUTING)
+        await self._barrier.join()
+
     async def exchange(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange:
         await self._router.ensure_cluster_version(features.ROUTING)
         if not (self._barrier.is_current() and self._catalog.exchange(namespace, name)):

@@ -15,7 +15,7 @@ from node.base.work.steps import in_turns
 from node.delivery.transaction_inputs import acks_by_partition
 from node.log.read.positions import PositionService
 from node.messaging.queues.refused_copies import RefusedCopies
-from node.messaging.routing.copies import COPY_BYTES, RoutedMessage
+from node.messaging.routing.copies import COPY_BYTES, RoutedMessage, deleted_while_cut_off
 from node.messaging.routing.refusals import is_valid
 from node.messaging.routing.router import Route
 from node.messaging.transactions.work import PlannedBatch, StepWork
@@ -140,8 +140,9 @@ class StepPlanner:
 
     async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
         copies: dict[str, list[tuple[int, bytes]]] = {}  # places and records, by topic id
-        size = 0
+        size, is_copy = 0, True
         for place, (route, data, has_dedup_id) in enumerate(messages):
+            is_copy &= not route.is_provisional
             if has_dedup_id:
                 raise bad_request("dedup_id", "cannot be used in a transaction")
             size += len(data) * len(route.destinations) + COPY_BYTES * route.extra_copies
@@ -163,17 +164,19 @@ class StepPlanner:
         shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
         for topic_id, of_topic in copies.items():
             if (topic := self._router.catalog.topic_by_id(topic_id)) is None:
-                continue
+                if is_copy:
+                    continue
+                raise deleted_while_cut_off()
             for run in _runs(of_topic, settings_of(topic).limits.batch_bytes_max):
                 records = tuple(record for _, record in run)
                 batch = shared.get(records) or shared.setdefault(records, batch_of(records))
                 if await _refusal(topic, batch) is None:
-                    await work.split(topic, batch, is_copy=True)
+                    await work.split(topic, batch, is_copy=is_copy)
                 else:
                     for place, record in run:
                         alone = batch_of([record])
                         if (refused := await _refusal(topic, alone)) is None:
-                            await work.split(topic, alone, is_copy=True)
+                            await work.split(topic, alone, is_copy=is_copy)
                         else:
                             refusals.setdefault(place, []).append((topic, refused))
                 await asyncio.sleep(0)

@@ -54,16 +54,19 @@ class SendTargets:
     def __init__(self, api: DestinationApi, work: PacedWork) -> None:
         self._work = work
         self._api = api
-        self._version = 0
+        self._version, self._is_cut_off = 0, False
         # What a pattern stands for depends on the caller, who is then part of the key.
         self._cached: dict[tuple[str, Destination, Principal | None], tuple[Copy, ...]] = {}
 
     def known(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...] | None:
         """Returns None if `open` has to decide."""
-        if self._version != self._api.version or len(self._cached) > _CACHED_MAX:
-            self._version = self._api.version
-            self._cached.clear()
-        namespace, cached = context.namespace, self._cached
+        api, namespace, cached = self._api, context.namespace, self._cached
+        is_stale = self._version != api.version or self._is_cut_off != api.is_cut_off
+        if is_stale or len(cached) > _CACHED_MAX:
+            self._version, self._is_cut_off = api.version, api.is_cut_off
+            cached.clear()
+        if self._is_cut_off and any(one.is_pattern for one in members_of(destination)):
+            return None  # It may match destinations that this node does not know.
         if (copies := cached.get((namespace, destination, None))) is None:
             copies = cached.get((namespace, destination, context.principal))
         if copies is None and sum(one.is_pattern for one in members_of(destination)) <= 1:
@@ -73,9 +76,11 @@ class SendTargets:
 
     async def open(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...]:
         namespace = context.namespace
-        await self._api.catch_up(context)
+        await self._api.join()
         await require_visible(self._api, members_of(destination), Action.PRODUCE, context)
-        if (copies := self.known(destination, context)) is not None:
+        if (copies := self.known(destination, context)) is not None and (
+            not self._is_cut_off or all(one.target.route.is_provisional for one in copies)
+        ):
             return copies
         await self._api.catch_up(context, is_thorough=True)
         for member in await self._work.run(self._members(destination, context)):

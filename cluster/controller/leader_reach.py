@@ -1,0 +1,76 @@
+"""Moves the controller's leadership to a voter that reaches more members.
+
+A member receives the catalog only from the controller's leader. If just the link between these two
+fails, the member could neither route nor create anything, and would eventually count as dead. The
+new leader reaches all that the former one does and more, so a lasting fault cannot cause a cycle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import NoReturn
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.calls import peer_method
+from cluster.controller.leader_balance import AskTransfer
+from cluster.controller.machine import CatalogMachine
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.host import Host
+from cluster.interfaces import PeerError
+from cluster.v1.calls_pb2 import ReachedMembers
+
+logger = logging.getLogger(__name__)
+
+_REACHED = peer_method("controller.reached", Empty, ReachedMembers)
+_INTERVAL_S = 0.5
+
+
+class LeaderReach:
+    def __init__(self, host: Host, machine: CatalogMachine, ask_transfer: AskTransfer) -> None:
+        self._host = host
+        self._machine = machine
+        self._ask_transfer = ask_transfer
+        host.calls.serve(_REACHED, self._serve)
+
+    async def run(self) -> NoReturn:
+        successor = 0
+        while True:
+            await asyncio.sleep(_INTERVAL_S)
+            before, successor = successor, await self._successor()
+            # A member that starts or stops is seen by some nodes a moment sooner than by others.
+            if successor and successor == before:
+                logger.warning("node %d reaches more members and takes the controller", successor)
+                try:
+                    await self._ask_transfer(self._host.node_id, CONTROLLER_GROUP_ID, successor)
+                except PeerError as error:
+                    logger.info("the controller's leadership could not be moved: %s", error)
+
+    async def _successor(self) -> int:
+        """Returns the node id of a better leader, or 0. Only a leader that misses a member asks."""
+        host, catalog = self._host, self._machine.catalog
+        if not self._machine.is_leader or all(map(host.peers.is_alive, host.peers.nodes)):
+            return 0
+        for voter in host.groups[CONTROLLER_GROUP_ID].configuration.voters:
+            node_id = host.peers.node_of(voter)
+            member = catalog.member(node_id)
+            if member and member.takes_replicas and host.peers.may_lead(node_id):
+                answer = await host.calls.try_ask(node_id, _REACHED, Empty(), _INTERVAL_S)
+                if answer is not None and set(answer.node_ids) > set(self._reached()):
+                    return node_id
+        return 0
+
+    async def _serve(self, _request: Empty) -> ReachedMembers:
+        return ReachedMembers(node_ids=self._reached())
+
+    def _reached(self) -> list[int]:
+        """Returns this member and those with which it has contact in both directions."""
+        host = self._host
+        members = (member.node_id for member in self._machine.catalog.members())
+        return [
+            node_id
+            for node_id in members
+            if node_id == host.node_id
+            or (host.peers.is_alive(node_id) and host.transport.trouble(node_id) is None)
+        ]
