@@ -191,6 +191,23 @@ async def test_new_groups_are_spread_over_consumers_with_large_windows(tmp_path)
     assert [len(offsets) for offsets in leased.values()] == [300] * 3
 
 
+@pytest.mark.parametrize("selector", ["", RED])
+async def test_a_new_group_goes_to_the_consumer_with_credit_that_owns_the_fewest(
+    tmp_path, selector
+) -> None:
+    async def owners(keys, **credit):
+        queue.produce([colored("red", key=b"%d" % key) for key in keys])
+        return {name: len(offsets) for name, offsets in (await queue.serve(**credit)).items()}
+
+    queue = TargetedQueue(tmp_path, message_groups=True)
+    queue.join("old", selector)
+    assert await owners(range(5), old=100) == {"old": 5}
+    queue.join("new", selector)
+    assert await owners(range(9), old=100, new=100) == {"old": 5, "new": 4}
+    assert await owners([9], old=100) == {"old": 1}
+    assert await owners(range(10, 16), old=100, new=100) == {"old": 2, "new": 4}
+
+
 async def test_a_record_that_is_too_large_holds_up_only_its_group(tmp_path) -> None:
     queue = TargetedQueue(tmp_path, message_groups=True)
     large = bytes(200_000)

@@ -375,10 +375,12 @@ class MessageGroups:
         records_max: int,
         *,
         has_rivals: bool,
+        may_begin: Callable[[], bool],
     ) -> tuple[int, int]:
         """Returns the first records that the session may take, and those that were parked instead.
 
         With rivals it takes few new groups at a time, or the first large window would get them all.
+        `may_begin` is called before the first new group.
         """
         if not self._reader.has_keys(stored):
             return offered, 0
@@ -400,7 +402,7 @@ class MessageGroups:
                 refused[group] = refused.get(group, 0) | 1 << place - shift
                 continue
             if group is None and key is not None and key not in new:
-                if len(new) >= new_max:
+                if len(new) >= new_max or not (new or may_begin()):
                     break
                 new.add(key)
             taken |= 1 << place - shift

@@ -22,6 +22,7 @@ from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.groups import MessageGroups
@@ -357,6 +358,13 @@ class Targeting:
                 shares[scan] = max(1, -(-scan.matches.count() // weight))
             offered = lowest(offered, shares[scan] * consumer.weight)
         if groups is not None:
+            owner = consumer
+
+            def may_begin() -> bool:
+                nonlocal owner
+                owner = self._with_fewest_groups(consumer, leases.consumers, groups)
+                return owner is consumer
+
             offered, parked = groups.examine(
                 consumer.number,
                 stored,
@@ -364,10 +372,13 @@ class Targeting:
                 offered,
                 consumer.records_left,
                 has_rivals=len(self._consumers) > 1,
+                may_begin=may_begin,
             )
             backlog.ready.withhold(row_id, parked)
             if not offered:
-                return bool(parked)
+                return bool(parked) or (
+                    owner is not consumer and self._serve(owner, leases, shares)
+                )
         if leased := leases.lease_to(consumer, stored, row_id, row, offered):
             if groups is not None:
                 groups.leased(consumer.number, stored, row_id, row, leased)
@@ -375,6 +386,23 @@ class Targeting:
         else:
             self._set_aside(consumer, leases, stored, row_id, first_bit(offered))
         return True
+
+    def _with_fewest_groups(
+        self, consumer: AttachedConsumer, unselective: ConsumerSelector, groups: MessageGroups
+    ) -> AttachedConsumer:
+        """Chooses the owner of a new group among the consumers that could take the same record."""
+        chosen, fewest = consumer, groups.count(consumer.number)
+        scan = self._scan_of.get(consumer.number)
+        for one in () if not fewest else unselective if scan is None else scan.consumers:
+            self._reader.budget.spend(1)
+            if (count := groups.count(one.number)) < fewest and (
+                one.is_active
+                and one.records_left > 0
+                and (one.priority, one.limits) == (consumer.priority, consumer.limits)
+                and self._is_owner(one.number)
+            ):
+                chosen, fewest = one, count
+        return chosen
 
     def _offer(self, consumer: AttachedConsumer, head: Head, row: Waiting) -> int:
         """Returns the records of the head's row that come before those of all other rows."""

@@ -35,6 +35,7 @@ class _Consumer:
     takes_over: bool
     is_awake: bool = False
     unsettled: int = 0
+    groups: int = 0
     entries: list[tuple[int, ReadyEntry]] | None = None  # a heap; a run counts from that place on
     runs: set[SpilledRun] = field(default_factory=set)  # those in `entries`
 
@@ -116,7 +117,8 @@ class TargetedConsumers:
             if consumer.receiver.room() <= 0:
                 consumer.is_awake = False
             elif (found := self._search(consumer)) is not None:
-                return consumer.receiver, *found
+                owner = self._owner(consumer, found[1]) if active is None else consumer
+                return owner.receiver, *found
             elif self.is_out_of_time:  # The others must not wait for the end of its search.
                 self._turns.remove(consumer)
                 self._turns.append(consumer)
@@ -130,6 +132,7 @@ class TargetedConsumers:
         self._queue_up(consumer)
         key = record.key if self._has_groups and record.HasField("key") else None
         if key is not None:
+            consumer.groups += key not in self._groups
             group = self._groups.setdefault(key, _Group(consumer))
             self._groups.move_to_end(key)
             group.unsettled += 1
@@ -161,6 +164,20 @@ class TargetedConsumers:
         first = self._leaving or next((one for one in consumers if one.takes_over), None)
         return first or (next(iter(consumers), None) if self._is_single_active else None)
 
+    def _owner(self, finder: _Consumer, record: Record) -> _Consumer:
+        """Gives a new group to the consumer with the fewest among those that could take it now."""
+        if not (self._has_groups and record.HasField("key")) or record.key in self._groups:
+            return finder
+        self._work.spend(len(self._turns))
+        rivals = (
+            one
+            for one in self._turns
+            if one.is_awake
+            and (one.selector, one.receiver.priority) == (finder.selector, finder.receiver.priority)
+            and one.receiver.room() > 0
+        )
+        return min((finder, *rivals), key=lambda one: one.groups)
+
     def _queue_up(self, consumer: _Consumer) -> None:
         self._turns.append(consumer)
         self._turns.sort(key=lambda one: -one.receiver.priority)
@@ -175,6 +192,7 @@ class TargetedConsumers:
         group = self._groups[key]
         if not (group.unsettled or group.is_sticky):
             del self._groups[key]
+            group.owner.groups -= 1
             if group.was_refused:
                 self.restart()
 

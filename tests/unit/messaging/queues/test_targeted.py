@@ -38,6 +38,21 @@ async def test_a_search_yields_and_leaves_spilled_messages_in_their_runs(host):
     assert queue._ready.entry_count == entries + 1 < 10_000
 
 
+@hosted
+async def test_a_new_group_goes_to_the_consumer_that_owns_the_fewest(host):
+    async def put(keys):
+        for key in keys:
+            queue.put(colored("red", key=b"%d" % key).SerializeToString())
+        await asyncio.sleep(1)
+
+    queue = host.queue(message_groups=True)
+    old = await attached(queue, RED)
+    await put(range(5))
+    new = await attached(queue, RED)
+    await put(range(5, 12))
+    assert (len(old.messages), len(new.messages)) == (6, 6)
+
+
 class Model:
     """Knows which messages wait and who holds the others, by their numbers."""
 
