@@ -288,11 +288,17 @@ class DestinationApi:
                 await self.open_dead_letter_queue(context)
             return queue
 
-    async def open_queue(self, name: str, context: RequestContext) -> NamedQueue:
+    async def open_queue(
+        self, name: str, context: RequestContext, *, is_auto_delete: bool = False
+    ) -> NamedQueue:
+        """Creates a missing queue. With `is_auto_delete`, also one whose deletion is due."""
         if (queue := await self.find_queue(name, context)) is not None:
-            return queue
+            with AS_REFUSALS:
+                if not is_auto_delete or await self.handle(queue).claim(context):
+                    return queue
         needed = [Permission(Action.ADMIN, context.queue_key(name))]
-        return await self._declare_audited(name, _queue_spec(name, context), needed, context)
+        spec = _queue_spec(name, context, is_auto_delete=is_auto_delete)
+        return await self._declare_audited(name, spec, needed, context)
 
     async def open_dead_letter_queue(self, context: RequestContext) -> None:
         """Needs no right, as the broker uses this queue on its own account."""
@@ -549,20 +555,24 @@ def _seeing(topic: str, subscription: str | None = None) -> Permission:
     return Permission(Action.DESCRIBE, topic, subscription, via_subscription=subscription is None)
 
 
-def _subscription_config(name: str, *, has_groups: bool) -> pb.SubscriptionConfig:
+def _subscription_config(
+    name: str, *, has_groups: bool, is_auto_delete: bool = False
+) -> pb.SubscriptionConfig:
     """Puts the settings into the policy, so that the plain declaration of an AMQP client fits."""
     policy = QueueConfig(priority_max=PRIORITY_MAX)
     if name != DEAD_LETTER_QUEUE:
         policy.dead_letter_exchange = DEFAULT_EXCHANGE
         policy.dead_letter_routing_key = DEAD_LETTER_QUEUE
-    config = subscription_config_of(QueueConfig(durable=True, message_groups=has_groups), policy)
+    declared = QueueConfig(durable=True, auto_delete=is_auto_delete, message_groups=has_groups)
+    config = subscription_config_of(declared, policy)
     if name == DEAD_LETTER_QUEUE:
         config.selector = _DEAD_LETTER_SELECTOR
     return config
 
 
-def _queue_spec(name: str, context: RequestContext) -> QueueSpec:
-    config = _subscription_config(name, has_groups=True)
+def _queue_spec(name: str, context: RequestContext, *, is_auto_delete: bool = False) -> QueueSpec:
+    is_auto_delete &= name != DEAD_LETTER_QUEUE  # It holds the messages of other clients.
+    config = _subscription_config(name, has_groups=True, is_auto_delete=is_auto_delete)
     spare = context.queue_key(name + QUEUE_SUFFIX)
     return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)
 

@@ -312,3 +312,33 @@ def test_a_cron_schedule_fires_every_minute():
         assert minutes[1] == minutes[0] + 1
 
     simulate(scenario)
+
+
+def test_a_queue_with_auto_delete_goes_with_its_last_consumer():
+    async def scenario(cluster):
+        async def subscribed(queue, node_id):
+            client = await cluster.connect(node_id)
+            await client.subscribe(f"/queue/{queue}", **{"auto-delete": "true"})
+            return client
+
+        def topics():
+            return sorted(topic.name for topic in cluster.brokers()[0].catalog.topics())
+
+        sender = await cluster.connect(1)
+        await sender.publish("/queue/existing", b"kept")
+        for queue in ("existing", "ActiveMQ.DLQ"):
+            await (await subscribed(queue, 2)).call("DISCONNECT")
+        for number in range(4):  # Each reconnection races with the deletion.
+            client = await subscribed("session", number % 3 + 1)
+            await sender.publish("/queue/session", b"reply")
+            assert await client.bodies(1) == [b"reply"]
+            client.drop()
+        first, last = await subscribed("session", 1), await subscribed("session", 2)
+        await first.call("DISCONNECT")
+        await asyncio.sleep(10)
+        lasting = ["default/ActiveMQ.DLQ", "default/existing"]
+        assert topics() == [*lasting, "default/session"]
+        last.drop()
+        await cluster.until(lambda: topics() == lasting, "deletion", within_s=5)
+
+    simulate(scenario, nodes=3)

@@ -25,6 +25,7 @@ class SubscribeOptions:
     # A topic's messages are left out if their id begins with the connection's id and a colon.
     is_no_local: bool = False
     durable_name: str = ""  # needs a client id
+    is_auto_delete: bool = False  # A queue that it creates is deleted with its last consumer.
     is_browser: bool = False  # Its messages need no acknowledgement, but count for `prefetch`.
 
 

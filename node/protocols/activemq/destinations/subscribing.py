@@ -109,7 +109,8 @@ class FeedAttacher:
             if member.is_topic:
                 await self._api.open_topic(member.name, context)
             else:
-                await self._api.open_queue(member.name, context)
+                is_auto_delete = self._options.is_auto_delete and not self._options.is_browser
+                await self._api.open_queue(member.name, context, is_auto_delete=is_auto_delete)
 
     # --- what to read ----------------------------------------------------------------------------
 

@@ -66,6 +66,7 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
         priority=frame.number("activemq.priority", 0, bits=8),
         is_no_local=frame.flag("activemq.noLocal"),
         durable_name=durable,
+        is_auto_delete=frame.flag("auto-delete"),
         is_browser=is_browser,
     )
 
