@@ -7,6 +7,7 @@ from collections.abc import Collection
 from copy import copy
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import lru_cache
+from itertools import product
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
@@ -18,6 +19,7 @@ CRON_BYTES_MAX = 500
 ACTIVEMQ_PREFIX = "activemq:"
 _ZONE_LENGTH_MAX = 64
 _FIELDS = 5
+_YEARS = range(2000, 2028)  # These include every calendar that a year can have.
 
 
 def next_match_ms(expression: str, time_zone: str, after_ms: int) -> int:
@@ -26,11 +28,14 @@ def next_match_ms(expression: str, time_zone: str, after_ms: int) -> int:
     if len(standard.encode()) > CRON_BYTES_MAX:
         raise bad_request("timing.cron", f"may have {CRON_BYTES_MAX} bytes")
     zone = _zone(time_zone)
-    matches, after = copy(_parsed(standard, zone)), datetime.fromtimestamp(after_ms // 1000, zone)
+    fields, after = _parsed(standard, zone), datetime.fromtimestamp(after_ms // 1000, zone)
     if standard != expression:
-        if time_zone or min(matches.days) < 1 or not _numbers(matches.weekdays):
+        if time_zone or min(fields.days) < 1 or not _numbers(fields.weekdays):
             raise bad_request("timing.cron", f"takes no time zone, L or # after {ACTIVEMQ_PREFIX}")
-        return int(_activemq_match(matches, after).timestamp()) * 1000
+        return int(_activemq_match(fields, after).timestamp()) * 1000
+    if not _has_a_day(fields):
+        return 0
+    matches = copy(fields)
     matches.dt = after if matches.fixup_tz is None else after.replace(tzinfo=None)
     # During an hour that the clocks repeat, a fixed time refers to the first pass.
     times_ms = (int(match.timestamp()) * 1000 for match in matches)
@@ -48,6 +53,18 @@ def _parsed(expression: str, zone: tzinfo) -> CronSim:
         return CronSim(" ".join(fields), datetime.fromtimestamp(0, zone))
     except CronSimError as error:
         raise bad_request("timing.cron", f"{str(error).lower()} in {expression!r}") from None
+
+
+@lru_cache(maxsize=64)
+def _has_a_day(fields: CronSim) -> bool:
+    """A search of 50 years would hold the event loop, and months have only 28 different forms."""
+    seen = set()
+    for year, month in product(_YEARS, fields.months):
+        if (form := monthrange(year, month)) not in seen:
+            seen.add(form)
+            if any(fields.match_day(date(year, month, day)) for day in range(1, form[1] + 1)):
+                return True
+    return False
 
 
 def _activemq_match(fields: CronSim, after: datetime) -> datetime:

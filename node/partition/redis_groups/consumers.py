@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import partial
+from itertools import filterfalse
+from operator import attrgetter
 from typing import NamedTuple
 
 from node.partition.commands import SESSIONS_MAX
@@ -23,6 +25,9 @@ class Consumer(NamedTuple):
     seen_at_ms: int
     active_at_ms: int
     name: bytes
+
+
+_SILENCE_ORDER = attrgetter("seen_at_ms", "number")
 
 
 class ConsumerTable:
@@ -47,17 +52,17 @@ class ConsumerTable:
         """Returns a consumer's name, which is empty for the number 0."""
         return self._consumers[number].name if number else b""
 
-    def see(self, name: bytes, now_ms: int, is_busy: Callable[[int], bool]) -> Consumer | None:
+    def see(self, name: bytes, now_ms: int, busy: Callable[[], Container[int]]) -> Consumer | None:
         """Notes an attempt of a consumer, which is created if necessary.
 
-        In a full table it replaces the consumer that has been silent the longest and is not
-        busy. Returns None if there is no such consumer.
+        In a full table it replaces the consumer that has been silent the longest, apart from the
+        numbers that `busy` returns. Returns None if there is no such consumer.
         """
         if (known := self.get(name)) is not None:
             return self.put(Consumer(known.number, now_ms, known.active_at_ms, name))
         if len(self) >= SESSIONS_MAX:
-            idle = (one for one in self if not is_busy(one.number))
-            oldest = min(idle, key=lambda one: (one.seen_at_ms, one.number), default=None)
+            idle = filterfalse(busy().__contains__, self._consumers)
+            oldest = min(map(self._consumers.__getitem__, idle), key=_SILENCE_ORDER, default=None)
             if oldest is None:
                 return None
             self.remove(oldest)

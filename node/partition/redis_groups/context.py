@@ -31,9 +31,8 @@ class StepContext:
 
     def see(self, step: pb.GroupStep, result: pb.StepResult) -> Consumer | None:
         """Returns the step's consumer, or refuses the step if a new one does not fit."""
-        consumer = self.group.consumers.see(
-            step.consumer, self.now_ms, self.group.pending.has_entries
-        )
+        pending = self.group.pending
+        consumer = self.group.consumers.see(step.consumer, self.now_ms, lambda: pending.by_consumer)
         if consumer is None:
             result.limit = "consumers_per_group"
         return consumer

@@ -70,9 +70,6 @@ class PendingTable:
         self._run_deferred(len(self._deferred))
         return self._by_consumer
 
-    def has_entries(self, consumer: int) -> bool:
-        return consumer in self.by_consumer
-
     def update_counts(self) -> Generator[int, None, None]:
         """Runs the deferred counting in steps, and yields their estimated microseconds."""
         while self._deferred:

@@ -84,6 +84,7 @@ def test_the_next_match(expression, zone, after, expected):
         ({"cron": "60 * * * *"}, "bad minute"),
         ({"cron": "0," * 300 + "0 * * * *"}, "500 bytes"),
         ({"cron": "0 0 */31 2 1#5"}, "never matches"),
+        ({"cron": "0 0 */31,L,LW * 1#2,2#3"}, "never matches"),
         ({"cron": "activemq:0 0 L * 1"}, "takes no time zone, L or #"),
         ({"time_zone": "UTC"}, "only to a cron"),
         ({"cron": "* * * * *", "time_zone": "Europe"}, "not an IANA"),
