@@ -3,7 +3,7 @@
     checksums.py, tables.py, wal.py   read RocksDB's files without RocksDB
     rows.py                           merges them into the newest version of every row
     replica.py                        inspects and rewrites the stored log of one group
-    blob_entries.py                   adds the large entries whose rows are lost
+    spare_entries.py                  adds lost entries that blob files or old logs still hold
     catalog.py, partition.py          make the controller's replica and the partitions usable
     replicas.py                       does so for every replica, and describes the losses
     directory.py                      runs these steps, and writes the new directory

@@ -16,10 +16,10 @@ from cluster.interfaces import Engine, LostDurableData, StorageError
 from node.base.config import WORKERS_DIRECTORY
 from node.base.startup import DataFolderUnusable, NoDiskRoom
 from node.store.migration.folder import linked_copy
-from node.store.salvage.blob_entries import BlobEntries
 from node.store.salvage.checksums import Damage
 from node.store.salvage.replicas import Replicas
 from node.store.salvage.rows import SurvivingRows
+from node.store.salvage.spare_entries import SpareEntries
 from node.store.storage import folder, set_aside
 from node.store.storage.engine import RocksEngine
 from node.store.storage.folder import ENGINE, MARK, REASON, SALVAGED, FolderIdentity
@@ -173,7 +173,7 @@ async def _build(
     rows = SurvivingRows(source, damage)
     with contextlib.closing(RocksEngine.create(target / ENGINE, mark_path=target / MARK)) as engine:
         _copy(rows, engine, cancelled)
-        replicas = Replicas(engine, known, BlobEntries(source / ENGINE))
+        replicas = Replicas(engine, known, SpareEntries(source / ENGINE, rows.superseded))
         identity = replace(replicas.repair(), format_version=folder.FORMAT_SALVAGED)
         await engine.sync()
     folder.write_identity(target, identity)

@@ -14,7 +14,6 @@ from cluster.interfaces import Engine
 from cluster.salvaged import mark_salvaged
 from node.store.metadata.catalog import TopicCatalog
 from node.store.replica.local import REPLICA_IDENTITY
-from node.store.salvage.blob_entries import BlobEntries
 from node.store.salvage.catalog import SalvagedCatalog
 from node.store.salvage.partition import (
     PartitionLoss,
@@ -24,6 +23,7 @@ from node.store.salvage.partition import (
     surviving_end,
 )
 from node.store.salvage.replica import StoredReplica
+from node.store.salvage.spare_entries import SpareEntries
 from node.store.storage import keys
 from node.store.storage.folder import FolderIdentity
 
@@ -37,9 +37,9 @@ class Replicas:
     """
 
     def __init__(
-        self, engine: Engine, known: FolderIdentity, blobs: BlobEntries | None = None
+        self, engine: Engine, known: FolderIdentity, spare: SpareEntries | None = None
     ) -> None:
-        self._blobs = blobs
+        self._spare = spare
         self._engine = engine
         self._known = known
         self._rebuilt: dict[int, int] = {}  # lost entries by replica id
@@ -50,7 +50,7 @@ class Replicas:
         """Returns the identity under which the node can use the replicas."""
         salvaged = SalvagedCatalog(self._engine)
         catalog, me = salvaged.catalog, self._identify(salvaged)
-        if salvaged.lost_entries:
+        if salvaged.lost_entries and not self.findings:  # Otherwise all of it is lost.
             self.findings.append(
                 f"the last {salvaged.lost_entries:,} changes of topics, subscriptions, users and"
                 " rights are lost"
@@ -116,7 +116,7 @@ class Replicas:
         assert group is not None
         stored, version = StoredReplica(engine, group_id), group.machine_version
         is_damaged, is_alone = not is_whole(stored, version), len(group.replicas) == 1
-        if is_damaged and self._blobs and self._blobs.restore(stored, is_only_replica=is_alone):
+        if is_damaged and self._spare and self._spare.restore(stored, is_only_replica=is_alone):
             stored = StoredReplica(engine, group_id)
             is_damaged = not is_whole(stored, version)
         topic = catalog.topic(group.owner)
@@ -153,7 +153,8 @@ def _describe(loss: PartitionLoss) -> Iterator[str]:
     if count := loss.open_transactions:
         yield f"{count:,} transactions are open, and are aborted if their outcomes are lost"
     if loss.repeats_deliveries:
-        yield "part of its log is lost, and consumers may receive records again"
+        spared = "" if loss.is_empty or loss.lost_offsets else "no record is known to be lost, but "
+        yield f"{spared}consumers may receive records again"
 
 
 def _shown(ranges: list[tuple[int, int]]) -> str:

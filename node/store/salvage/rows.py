@@ -25,7 +25,8 @@ from node.store.storage.keys import COMMIT_NUMBER
 class SurvivingRows:
     """Reads the database in a data directory without changing it. Raises OSError.
 
-    `lost_batches` counts the latest durable writes that are known to be missing.
+    `lost_batches` counts the latest durable writes that are known to be missing. `superseded` has
+    the writes in the logs that the tables have replaced.
     """
 
     def __init__(self, directory: Path, damage: Damage) -> None:
@@ -35,6 +36,7 @@ class SurvivingRows:
         last_versions = (one for table in self._tables for one in table.last_versions())
         flushed = max(map(_batch_number, last_versions), default=0)
         self._logged: list[Version] = []
+        self.superseded: list[Version] = []
         numbers = set[int]()
         # A failed open has deleted the logs, but they were linked into another directory before.
         for name in (ENGINE, PRESERVED_LOGS):
@@ -44,6 +46,8 @@ class SurvivingRows:
                     if (number := _batch_number(batch[-1])) > flushed and number not in numbers:
                         numbers.add(number)
                         self._logged += batch
+                    elif number <= flushed:
+                        self.superseded += batch
         self.lost_batches = max(flushed, self._marked_number(), *numbers) - flushed - len(numbers)
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:

@@ -1,8 +1,8 @@
-"""Recovers large log entries whose rows in the tables are lost.
+"""Recovers log entries whose rows in the tables are lost, from other files that hold them.
 
-A table holds only the location of a large value, so one lost block can hide hundreds of intact
-batches. Blob files repeat the keys, but have no sequence numbers, and also contain values that were
-deleted or overwritten. A blob is therefore used only where the replica shows that it belongs.
+A table has only the location of a large value, so one lost block can hide hundreds of batches that
+are intact in blob files. Write-ahead logs that await recycling repeat the latest entries. Both also
+contain deleted and overwritten ones, so an entry is used only where its replica shows a gap for it.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ import contextlib
 import struct
 from array import array
 from bisect import bisect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from pathlib import Path
 
 from cluster.interfaces import Entry
 from node.store.salvage.checksums import crc
 from node.store.salvage.replica import StoredReplica
-from node.store.salvage.tables import read_at
+from node.store.salvage.tables import VALUE, Version, read_at
 from node.store.storage import keys
 from node.store.storage.record_index import RecordIndex
 
@@ -28,11 +28,16 @@ _RECORD_HEADER = struct.Struct("<QQ8xII")
 _KEY_BYTES = len(keys.index_key(keys.entry_prefix(0, 0), 0))
 
 
-class BlobEntries:
-    """Reads the blob files in an engine's directory, once a replica needs them."""
+class SpareEntries:
+    """Reads the blob files in an engine's directory, once a replica needs them. `logged` has the
+    writes of the old logs."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, logged: Iterable[Version] = ()) -> None:
         self._directory = directory
+        self._logged: dict[int, list[tuple[bytes, bytes]]] = {}
+        for key, _, kind, value in sorted(logged):
+            if kind == VALUE and _is_entry(key):
+                self._logged.setdefault(int.from_bytes(key[:8]), []).append((key, value))
 
     def restore(self, stored: StoredReplica, *, is_only_replica: bool) -> bool:
         """Writes the missing entries that it finds, and returns whether there were any."""
@@ -56,7 +61,8 @@ class BlobEntries:
         return len(terms) >= len(surviving)
 
     def _of_group(self, group_id: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the keys and values that are intact, beginning with the newest file."""
+        """Yields the keys and values that are intact, beginning with the newest."""
+        yield from self._logged.get(group_id, ())
         for path, offsets in self._places.get(group_id, {}).items():
             for at in offsets:
                 header = read_at(path, at, _RECORD_HEADER.size)
@@ -72,10 +78,14 @@ class BlobEntries:
         paths = self._directory.glob("*.blob")
         for path in sorted(paths, key=lambda path: path.stem.zfill(20), reverse=True):
             for at, key in _keys(path):
-                if len(key) == _KEY_BYTES and key[8:9] == keys.ENTRY:
+                if _is_entry(key):
                     of_group = places.setdefault(int.from_bytes(key[:8]), {})
                     of_group.setdefault(path, array("Q")).append(at)
         return places
+
+
+def _is_entry(key: bytes) -> bool:
+    return len(key) == _KEY_BYTES and key[8:9] == keys.ENTRY
 
 
 def _keys(path: Path) -> Iterator[tuple[int, bytes]]:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from node.store.salvage.blob_entries import BlobEntries
 from node.store.salvage.replica import StoredReplica
+from node.store.salvage.spare_entries import SpareEntries
 from node.store.storage import keys
 from node.store.storage.engine import RocksEngine
 from node.store.storage.log_meta import LogMeta
@@ -33,7 +33,7 @@ def test_deleted_and_possibly_overwritten_entries_stay_out(tmp_path, is_only_rep
     meta = LogMeta(first_index=2, base_term=1).encode()
     put(engine, [*rows([4, 7]), (keys.group_key(GROUP, keys.LOG_META), meta)])
 
-    blobs, stored = BlobEntries(tmp_path / "engine"), StoredReplica(engine, GROUP)
+    blobs, stored = SpareEntries(tmp_path / "engine"), StoredReplica(engine, GROUP)
     assert blobs.restore(stored, is_only_replica=is_only_replica)
     assert [entry.index for entry in stored.entries()] == expected
     assert not blobs.restore(stored, is_only_replica=False)
