@@ -122,6 +122,9 @@ async def check_survivors(client, original):
             assert records.items() <= expected.items()
             # Nothing shows which offsets the lost end of a partition had.
             missing = {n for n in expected.keys() - records.keys() if n < max(records, default=0)}
+            for offset in sorted(n for n in missing if n > min(records))[:1]:
+                with pytest.raises(QuorumqError, match="lost with a damaged disk"):
+                    await client.admin.get_record(topic, 0, offset)
             if not any("and more" in one for one in findings):
                 assert missing <= reported_offsets(findings, topic), findings
         assert (await client.send(topic, b"new")).offset > max(records, default=-1)
@@ -184,6 +187,27 @@ async def test_large_records_outlive_the_table_that_locates_them(original):
         await until_healthy(client)
         found = [await records_of(client, one.name) for one in await client.admin.list_topics()]
     assert original.records["large"] in found
+
+
+@pytest.mark.longer
+async def test_the_latest_records_are_salvaged_from_a_log_that_awaits_recycling():
+    async with LocalCluster(1) as cluster, connect(cluster.servers) as client:
+        await client.admin.create_topic("jobs")
+        await fill(client, "jobs", Random(1), 200, 900)
+        records, directory = await records_of(client, "jobs"), cluster.nodes[1].data_dir
+        await cluster.stop_node(1)
+        (table,) = directory.glob(file_damage.KINDS["table"])
+        with table.open("r+b") as file:
+            file.seek(table.stat().st_size // 2)
+            file.write(bytes(512))
+        (result,) = (await salvage(directory)).json
+        assert result["findings"] == [
+            "no record is known to be lost",
+            f"{table.name}: a block is lost",
+        ]
+        await cluster.restart(1)
+        await until_healthy(client)
+        assert await records_of(client, "jobs") == records
 
 
 async def fails_to_read(client, topic):

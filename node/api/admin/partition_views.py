@@ -120,8 +120,10 @@ class PartitionViews:
         is_trimmed = offset < earliest or not found or found[0].row.base_offset > offset
         if is_trimmed or is_compacted or not machine.redrives.present(offset, 1):
             cause = "trimmed" if is_trimmed else "redriven or purged"
-            text = f"record {offset} was {_removal(machine) if is_compacted else cause}"
-            raise refusal("RECORD_NOT_FOUND", text)
+            if is_compacted:
+                group = self._router.catalog.group(local.group.group_id)
+                cause = _removal(machine, was_recovered=bool(group and group.recovered_at_ms))
+            raise refusal("RECORD_NOT_FOUND", f"record {offset} was {cause}")
         row, place = found[0].row, offset - found[0].row.base_offset
         single = cut(found[0].batch, first=place, last=place, uncompressed_bytes_max=BYTES_LIMIT)
         return pb.GetRecordResponse(
@@ -193,9 +195,10 @@ class PartitionViews:
         return named.name if named is not None else ""
 
 
-def _removal(machine: PartitionMachine) -> str:
-    """The set of removed offsets does not say which of the two causes applies to one."""
+def _removal(machine: PartitionMachine, *, was_recovered: bool) -> str:
+    """The set of removed offsets does not say which cause applies to one."""
     causes = {
+        "lost with a damaged disk": machine.compaction_serial and was_recovered,
         "aborted with its transaction": machine.transactions.removals,
         "removed by compaction": machine.compaction_serial,
         "deleted by a Redis client": machine.compaction_serial and machine.entries.writers,

@@ -17,12 +17,13 @@ _COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
 def describe(cluster: pb.GetClusterResponse, node: pb.NodeInfo, aside: pb.SetAsideDirectory) -> str:
     """Returns one line for `cluster health`."""
     salvage = f" Salvaged with these findings: {'; '.join(aside.findings)}." * bool(aside.findings)
+    reason = "" if aside.reason in aside.findings else f" ({aside.reason})"
     advice = f"Delete it with `quorumq cluster delete-set-aside {node.node_id}`"
     if cluster.counts.leaderless_partitions or not cluster.HasField("controller"):
         advice = "Keep it until every partition has a leader"
     return (
         f"node {node.node_id} keeps {shown_bytes(aside.size_bytes)} of damaged data in"
-        f" {aside.path} ({aside.reason}).{salvage} {advice}"
+        f" {aside.path}{reason}.{salvage} {advice}"
     )
 
 

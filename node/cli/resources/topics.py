@@ -129,6 +129,7 @@ def describe(name: str) -> None:
             when = shown_time(partition.recovered_at_ms)
             print(f"partition {partition.partition} lost its majority, and was recovered {when}:")
             print("  acknowledged records from before may be missing")
+            print("  after a damaged disk, `quorumq cluster health` lists the known losses")
     if described.subscriptions:
         print(f"subscriptions: {shown_name(', '.join(described.subscriptions))}")
 
