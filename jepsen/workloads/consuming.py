@@ -90,11 +90,15 @@ class QueueWorkload(Workload):
     def _acknowledged(self, producer: int, partition: int) -> None:
         """Lets a subclass follow where records are stored."""
 
+    async def _before_enqueue(self) -> None:
+        """Lets a subclass slow down the producers."""
+
     async def _enqueue(self) -> None:
         producer = self.recorder.new_process()
         async with self._enqueuer() as enqueuer:
 
             async def enqueue_one(process: int) -> None:
+                await self._before_enqueue()
                 record = self._new_record(producer)
                 delay_ms = self.random.randint(0, self.delay_ms_max) if self.delay_ms_max else 0
                 if delay_ms:

@@ -23,6 +23,8 @@ PAUSE_S = (2.0, 6.0)  # between growths; it rises with the number of partitions
 GROW_TIMEOUT_S = 10.0
 REOPENING_S, FOLLOWING_S, LAST_GROWTH_S = 2.0, 8.0, 45.0
 LOOK_S = 0.1
+# Consumers reach an added partition only after all earlier records, so they must not fall behind.
+BACKLOG_MAX = 1_000
 
 
 class GrowthWorkload(QueueWorkload):
@@ -43,6 +45,7 @@ class GrowthWorkload(QueueWorkload):
         self._ending = asyncio.Event()
         self._partitions_at_opening: dict[int, int] = {}  # by process or producer
         self._waiting_roles = {"producer", "consumer", "reader"}
+        self._stored, self._received = 0, set[int]()
         await super().set_up()
 
     async def run(self) -> None:
@@ -65,9 +68,15 @@ class GrowthWorkload(QueueWorkload):
         assert isinstance(session, LibrarySession)
         values = await super()._receive(process, session, lease_ms)
         self._note_use("consumer", process, [session.held(value).partition for value in values])
+        self._received.update(values)
         return values
 
+    async def _before_enqueue(self) -> None:
+        while self._stored - len(self._received) > BACKLOG_MAX and not self.stopping:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+
     def _acknowledged(self, producer: int, partition: int) -> None:
+        self._stored += 1
         self._note_use("producer", producer, [partition])
 
     def _note_use(self, role: str, client: int, partitions: list[int]) -> None:
