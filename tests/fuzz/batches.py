@@ -13,6 +13,7 @@ import zstandard
 from node.base.records import batches
 from node.base.records.compression import decompressed
 from node.base.records.ingest import (
+    ADAPTED_PRIORITY_MAX,
     FEATURES,
     NUMBER_MAX,
     PRIORITY_MAX,
@@ -83,7 +84,9 @@ def _check_ingest(data: bytes) -> list[pb.Record] | None:
     records = _records(data)
     assert append.record_count == len(records) > 0
     assert [record.dedup_id.encode() for record in records] == (dedup_ids or [b""] * len(records))
+    is_adapted = any(record.protocol_data for record in records)
     for record in records:
+        assert record.priority <= (ADAPTED_PRIORITY_MAX if is_adapted else PRIORITY_MAX)
         _check_record(record, append)
     _check_columns(append, records)
     _check_cuts(data, records)
@@ -100,7 +103,6 @@ def _check_record(record: pb.Record, append: Append) -> None:
     assert record.ByteSize() <= 2 * _LIMITS.record_bytes_max  # negative numbers grow when encoded
     if record.HasField("timestamp_ms"):
         assert 0 <= append.created_min_ms <= record.timestamp_ms <= append.created_max_ms
-    assert record.priority <= PRIORITY_MAX
     assert all(0 <= getattr(record, name) <= NUMBER_MAX for name in _TIMES)
     assert not record.subject or append.features & FEATURES["subject"]
     for header in record.headers:
