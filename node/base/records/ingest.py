@@ -238,7 +238,7 @@ def _walking(steps: Steps[T]) -> Steps[T]:
 
 def _is_quick(content: wire.MergedRecords, record_count: int) -> bool:
     """Plain records cost next to nothing, but headers and most other fields 1 µs or more each."""
-    fields = len(content.headers)
+    fields = 2 * len(content.headers)  # Each has a name and a value.
     if record_count > _QUICK_FIELDS_MAX // 16:
         fields += 2 * sum(len(getattr(content, name)) for name in _ONCE_A_RECORD[1:])
         if any(getattr(content, name) for name, _, _ in _SCHEDULE) or content.dedup_id:
