@@ -47,7 +47,7 @@ _QUIET_S = 0.05
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a frame that waits, to notice a disconnect.
 _TRANSPORT_BYTES_HIGH = 16 << 10
 _STEPS_PER_TURN = 512
-_HEADERS_PER_STEP, _SEARCHED_PER_STEP = 4, 512
+_HEADERS_PER_STEP, _SEARCHED_PER_STEP = 8, 512
 SHUTDOWN = "the node is shutting down"
 
 
