@@ -197,8 +197,7 @@ class Cluster:
             keep=self._store_membership,
             new_cluster_id=bootstrap.new_cluster_id,
         )
-        self.machine = machine
-        self.controller = ControllerAccess(host, self.machine)
+        self.machine, self.controller = machine, ControllerAccess(host, machine)
         self.recovery = Recovery(host, self.catalog)
         self._directory = MemberDirectory(host, self.catalog, bootstrap.initial_peers)
         self._registration = Registration(
