@@ -49,6 +49,8 @@ async def lagging_node(cluster):
             move = admin.TransferLeaderRequest(topic="jobs", partition=partition, to_node_id=third)
             await api_of(cluster).admin.transfer_leader(move, ANYONE)
     await asyncio.sleep(1)
+    # The third node would otherwise take over the controller, and bring the follower up to date.
+    cluster.nodes[controller].broker.cluster._leader_reach._reached = lambda: [1, 2, 3]
     cluster.network.partition([lagging], [controller])
     return lagging, controller
 
