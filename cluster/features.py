@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 16
+MACHINE_VERSION: Final = 17
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -84,3 +84,7 @@ HELD_SCHEDULES: Final = 16  # A commit that only creates schedules waits for a b
 UNDONE_ENTRIES: Final = 16  # An abort frees the entry ids and idempotent ids that it had used.
 ACKED_BY_ALL: Final = 16  # A deletion with ACKED also spares what stream subscriptions need.
 SALVAGED_REPLICAS: Final = 16  # Replacing a replica on its node; skipping forgotten ids.
+
+POLICIES: Final = 17  # The catalog holds policies, which all leaders apply.
+DELAYED_TOPICS: Final = 17  # A delayed message of a JMS topic waits as a record.
+NAMED_GROUPS: Final = 17  # A message that names its group is grouped in any queue.

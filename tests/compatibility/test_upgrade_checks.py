@@ -1,4 +1,4 @@
-"""One rolling upgrade from release df9194ee, shared by the checks in `version_16/`."""
+"""One rolling upgrade from release df9194ee, shared by the checks in `upgrade_checks/`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pkgutil
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.compatibility import version_16
+from tests.compatibility import upgrade_checks
 from tests.compatibility.releases import Releases
 from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
 from tests.integration.watching import until_none
@@ -23,8 +23,8 @@ async def test_data_and_behaviour_survive_the_upgrade(release: Releases) -> None
     ):
         await client.admin.create_topic("load")  # `upgrade` waits for its replicas.
         checks = [
-            importlib.import_module(f"{version_16.__name__}.{module.name}").check(cluster, client)
-            for module in pkgutil.iter_modules(version_16.__path__)
+            importlib.import_module(f"{upgrade_checks.__name__}.{module.name}").check(cluster, client)
+            for module in pkgutil.iter_modules(upgrade_checks.__path__)
         ]
         for check in checks:
             await anext(check)

@@ -1,4 +1,4 @@
-"""The checks that share the rolling upgrade of `test_version_16_upgrade.py`.
+"""The checks that share the rolling upgrade of `test_upgrade_checks.py`.
 
 Each module defines an asynchronous generator `check(cluster, client)` that yields twice:
 
