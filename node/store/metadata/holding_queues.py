@@ -1,0 +1,56 @@
+"""Recognizes the queues in which the delayed messages of ActiveMQ's topics wait.
+
+A holding queue has a topic of its own, and a length limit of 0. Each record therefore becomes a
+dead letter when it is due, and the mover of dead letters stores it in the topic that it was sent
+to. Clients cannot set the attribute that names this topic, so an ordinary queue may have any name.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from functools import lru_cache
+
+from google.protobuf.message import DecodeError
+
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.topics.model import Topic, is_topic_name
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.objects_pb2 import QueueDefinition
+
+HOLDING_SUFFIX = "__delayed"
+HOLDING_ATTRIBUTE = "holds for"
+_KEPT_CHARACTERS = 120
+
+
+def holding_key(topic: str) -> str:
+    """Returns the full name of a topic's holding queue, which is also that of the queue's topic."""
+    if is_topic_name(key := topic + HOLDING_SUFFIX):
+        return key
+    namespace, _, name = topic.partition("/")
+    digest = hashlib.sha256(name.encode()).hexdigest()
+    return f"{namespace}/{name[:_KEPT_CHARACTERS]}.{digest}{HOLDING_SUFFIX}"
+
+
+def held_for(catalog: TopicTables, name: str) -> str | None:
+    """Returns the topic whose messages wait in the queue or topic of this full name, if any."""
+    if not name.endswith(HOLDING_SUFFIX):
+        return None
+    stored = catalog.object_by_name(QUEUE_KIND, name)
+    return None if stored is None else _held_for(name, stored.value)
+
+
+def holding_topic(catalog: TopicTables, topic: str) -> Topic | None:
+    """Returns the topic that stores the waiting messages of this one."""
+    key = holding_key(topic)
+    return catalog.topic_by_name(key) if held_for(catalog, key) else None
+
+
+@lru_cache(maxsize=1_024)
+def _held_for(key: str, stored: bytes) -> str | None:
+    try:
+        definition = QueueDefinition.FromString(stored)
+    except DecodeError:  # Only a restore can store an unchecked value.
+        return None
+    topic = definition.attributes.get(HOLDING_ATTRIBUTE, b"").decode(errors="replace")
+    # A queue that was restored under another name serves no topic.
+    return topic if definition.owns_topic and holding_key(topic) == key else None
