@@ -14,6 +14,7 @@ from cluster.controller.apply_groups import (
 from cluster.controller.apply_operations import start_replication_change
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
+from node.store.metadata.holding_queues import holding_topic
 from node.store.metadata.security.tables import SecurityTables
 from node.store.metadata.topics.commands import (
     AdvanceVersion,
@@ -166,6 +167,9 @@ def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
         if tables.was_deleted(command.topic_id):
             return Done()
         return unknown_topic(tables, command.topic_id)
+    has_holding_queues = tables.counters.machine_version >= features.DELAYED_TOPICS
+    if has_holding_queues and (holding := holding_topic(tables, topic.name)) is not None:
+        delete_topic(tables, DeleteTopic(topic_id=holding.topic_id))
     delete_groups(tables, topic)
     for row in tables.objects_of_topic(topic.topic_id):
         tables.drop(row)
