@@ -145,7 +145,7 @@ class LeaseReserves(LeaderPart):
         if consumer.is_shared or consumer.priority or not consumer.session.session_timeout_ms:
             return False
         session, settings = consumer.session, self._settings()
-        if consumer.selector or settings.message_groups:
+        if consumer.selector or self._scheduler.backlog.groups is not None:
             return False  # A reserve is filled with whichever records are next.
         if session.lease_ms if session.HasField("lease_ms") else settings.lease_ms:
             return False

@@ -52,6 +52,7 @@ _RELAY_TICKS = 2  # of _HEARTBEAT_S; an older heartbeat is not relayed
 _START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
 # A leader that detaches the consumer for one of these reasons ends its session.
 _FINAL_REASONS = ("SESSION_REPLACED", "SESSION_EXPIRED", "SUBSCRIPTION_NOT_FOUND", "QUOTA")
+_DIRECT = pb.Settle()  # This stands for a request of `settle_directly`.
 
 
 class _SessionPhase(Enum):
@@ -129,6 +130,7 @@ class ConsumeSession:
         self._tasks = TaskGroup("consume")
         self._presence = presence
         self.has_groups = False  # see ConsumerState.has_groups
+        self.is_recalled = False  # see ConsumerState.recalls_ahead; the owner resets it
         # This is called when a leader has reported on the session, or has been lost.
         self.on_change: Callable[[], None] = lambda: None
 
@@ -174,6 +176,21 @@ class ConsumeSession:
         """Sends settlements that name their ranges. The owner bounds how many are unanswered."""
         if self._phase is not _ENDED:
             self._settle(settle, delay_s=_ERROR_RETRY_S if is_repeat else 0)
+
+    def settle_directly(
+        self,
+        partition: int,
+        request: own.SettleRequest,
+        answered: Callable[[SettlementPlan], None],
+        *,
+        is_repeat: bool = False,
+    ) -> None:
+        """Sends settlements that name their ranges. The owner bounds how many are unanswered."""
+        if self._phase is not _ENDED:
+            request.subscription_id = self._consumer.subscription_id
+            plan = SettlementPlan.of_request(partition, request, answered)
+            is_ack = not (is_repeat or request.returned or request.given_up)
+            self._send(_DIRECT, plan, is_ack=is_ack, delay_s=_ERROR_RETRY_S if is_repeat else 0)
 
     def is_quiet(self, partition: int, *, held: int) -> bool:
         """Returns whether the leader has no credit, and has leased no more than `held` records."""
@@ -274,20 +291,26 @@ class ConsumeSession:
         )
 
     def _settle(self, settle: pb.Settle, *, delay_s: float = 0) -> None:
-        """Sends acknowledgements over the links, where they can carry credit, and forwards other
-        settlements. Raises RequestRefused if any is malformed."""
+        """Raises RequestRefused if a settlement is malformed."""
         subscription_id = self._consumer.subscription_id
         plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
+        is_ack = not delay_s and all(one.HasField("ack") for one in settle.settlements)
+        if is_ack and self._window.records == 1 and self._stream.attaches_settled:
+            self._stream.answers.acknowledged(has_unanswered=bool(self._settles))
+        else:
+            self._stream.answers.interrupt()
+        self._send(settle, plan, is_ack=is_ack, delay_s=delay_s)
+
+    def _send(
+        self, settle: pb.Settle, plan: SettlementPlan, *, is_ack: bool, delay_s: float = 0
+    ) -> None:
+        """Sends acknowledgements over the links, where they can carry credit, and forwards other
+        settlements."""
         if self._draining.is_set():
             plan.interrupt()
         number = self._last_settle = self._last_settle + 1
         self._settles[number] = settle
         attached = self._window.credits
-        is_ack = not delay_s and all(one.HasField("ack") for one in settle.settlements)
-        if is_ack and self._window.records == 1 and self._stream.attaches_settled:
-            self._stream.answers.acknowledged(has_unanswered=len(self._settles) > 1)
-        else:
-            self._stream.answers.interrupt()
         if not is_ack or not all(
             len(rounds) == 1 and partition in attached and attached[partition].state.is_pooled
             for partition, rounds in plan.rounds.items()
@@ -323,7 +346,10 @@ class ConsumeSession:
 
     def _settled(self, number: int, plan: SettlementPlan) -> None:
         settle_id = self._settles.pop(number).settle_id
-        self._stream.answers.add(pb.Settled(settle_id=settle_id, results=plan.results))
+        if plan.answered is not None:
+            plan.answered(plan)
+        else:
+            self._stream.answers.add(pb.Settled(settle_id=settle_id, results=plan.results))
         self._answered.set()
 
     async def _close(self) -> None:

@@ -7,7 +7,7 @@ answers. There is one result for each range, in the order of the request.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -67,10 +67,23 @@ class _Round:
 
 @dataclass(slots=True)
 class SettlementPlan:
-    """Holds the results of a request, and the rounds that each partition has yet to answer."""
+    """Holds the results of a request, and the rounds that each partition has yet to answer.
+
+    A request that this node has built itself needs neither validation nor results. Its plan ends
+    with a call of `answered`, which finds the leader's `outcomes` or an `error` in it.
+    """
 
     results: list[pb.SettlementResult]
     rounds: dict[int, list[_Round]]
+    answered: Callable[[SettlementPlan], None] | None = None
+    outcomes: bytes = b""
+    error: RequestRefused | None = None
+
+    @classmethod
+    def of_request(
+        cls, partition: int, request: own.SettleRequest, answered: Callable[[SettlementPlan], None]
+    ) -> SettlementPlan:
+        return cls([], {partition: [_Round(request)]}, answered)
 
     def interrupt(self) -> None:
         """Marks the releases as caused by the stop of this node."""
@@ -83,6 +96,9 @@ class SettlementPlan:
         current = self.rounds[partition].pop(0)
         if not self.rounds[partition]:
             del self.rounds[partition]
+        if self.answered is not None:
+            self.outcomes = outcomes
+            return
         for place, outcome in zip(current.in_order(), outcomes, strict=True):
             self.results[place].outcome = outcome  # type: ignore[assignment]
 
@@ -135,6 +151,7 @@ class SettlementForwarder:
                 try:
                     answer = await self._router.ask(group_id, self._settle, request, deadline)
                 except RequestRefused as refused:
+                    plan.error = refused
                     for place in (place for left in rounds for place in left.in_order()):
                         plan.results[place].error.CopyFrom(refused.error)
                     return
