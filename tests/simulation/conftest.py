@@ -7,9 +7,13 @@ another division uses `tests.tiers.tiered`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
+
+from node.store.metadata.partition_router import PartitionRouter
 
 # The virtual loop detects deadlocks and livelocks itself. The wall-clock limit only has to stop an
 # endless computation, so it can leave room for a busy machine.
@@ -25,6 +29,24 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(pytest.mark.timeout(_TIMEOUT_S))
         if (tier := _tier_of_later_seed(item)) is not None:
             item.add_marker(tier)
+
+
+@pytest.fixture(autouse=True)
+def _unchanged_requests(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Fails a test in which a request changes while a partition's leader serves it, since the
+    caller on the leader's node shares it."""
+    run, changed = PartitionRouter._run_with_repair, set()
+
+    async def checked(router, local, operation, request):
+        before = deepcopy(request)
+        response = await run(router, local, operation, request)
+        if request != before:
+            changed.add(operation.method.path)
+        return response
+
+    monkeypatch.setattr(PartitionRouter, "_run_with_repair", checked)
+    yield
+    assert not changed, "these operations need `edits_request`"
 
 
 def _tier_of_later_seed(item: pytest.Item) -> pytest.MarkDecorator | None:

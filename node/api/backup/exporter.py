@@ -6,6 +6,7 @@ import asyncio
 import heapq
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any, Protocol, TypeVar
 
 from cluster import features
@@ -168,7 +169,7 @@ class BackupExporter:
             raise bad_request("capture_id", "must have 1 to 100 characters")
         if request.holds_letters:
             _hold_letters(local)
-        return (await self._captures.open(local, request.capture_id)).summary
+        return deepcopy((await self._captures.open(local, request.capture_id)).summary)
 
     async def _state(
         self, local: LocalReplica, request: pb.ExportStateRequest

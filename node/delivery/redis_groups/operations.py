@@ -54,12 +54,12 @@ class RedisGroupLeader:
         # The times of empty reads, by consumer, which the log does not have.
         self._seen_at_ms: WeakKeyDictionary[QueueLeader, dict[bytes, int]] = WeakKeyDictionary()
         offer = router.offer
-        self.step = offer("pending.step", self._step, changes=True)
+        self.step = offer("pending.step", self._step, changes=True, edits_request=True)
         self.bodies = offer("pending.bodies", self._bodies)
         self.wait = offer("pending.wait", self._wait)
         self.query = offer("pending.query", self._query)
         self.info = offer("pending.info", self._info)
-        self.locate = offer("pending.locate", self._locate)
+        self.locate = offer("pending.locate", self._locate, edits_request=True)
         self.connected = offer("pending.connected", self._connected)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:

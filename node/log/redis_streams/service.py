@@ -96,7 +96,9 @@ class RedisStreamService:
     ) -> None:
         self._router = router
         self._random = random
-        self._change = router.offer("entries.change", leader.change, changes=True)
+        self._change = router.offer(
+            "entries.change", leader.change, changes=True, edits_request=True
+        )
         self._read = router.offer("entries.read", leader.read)
         self._describe = router.offer("entries.describe", leader.describe)
         self._first_writer = 0  # It is drawn on first use, and identifies this process.

@@ -51,6 +51,7 @@ class Coordinators:
             self._serve,
             changes=True,
             relays=True,
+            edits_request=True,
         )
 
     def command(self, caller: Caller) -> own.CoordinatorCommand:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from typing import Any, Generic, get_type_hints
@@ -61,12 +62,17 @@ class PartitionOperation(Generic[Q, R]):
     ProposalOutcomeUnknown cause a retry. `changes` means that an attempt may have taken effect even
     though its response was lost. With `relays`, the request goes through another node while this
     one cannot reach the leader.
+
+    A leader on the caller's node receives the caller's own request, which may be sent again or to
+    other partitions. `run` must not change it, unless `edits_request` gives each attempt a copy.
+    The response belongs to the caller, so `run` must not keep it.
     """
 
     method: Method[Q, R]
     run: Callable[[LocalReplica, Q], Awaitable[R]]
     changes: bool = False
     relays: bool = False
+    edits_request: bool = False
 
 
 class LeaderNotReady(Exception):
@@ -293,6 +299,7 @@ class PartitionRouter:
         *,
         changes: bool = False,
         relays: bool = False,
+        edits_request: bool = False,
     ) -> PartitionOperation[M, N]:
         """Registers an operation on this node, and returns the handle to pass to `ask`.
 
@@ -301,16 +308,20 @@ class PartitionRouter:
         function = run.func if isinstance(run, partial) else run
         request, response = _message_types(getattr(function, "__func__", function))
         operation = PartitionOperation(
-            method(path, Kind.UNARY, request, response), run, changes, relays
+            method(path, Kind.UNARY, request, response), run, changes, relays, edits_request
         )
 
         async def serve(asked: wire.OperationRequest) -> wire.OperationResponse:
-            if asked.relay and self.reaches_leader(asked.group_id):
+            group_id, decoded = asked.group_id, operation.method.decode_request(asked.request)
+            if asked.relay and self.reaches_leader(group_id):
                 deadline = Deadline(_ATTEMPT_S_MAX)
-                node_id, _ = await self.hold(asked.group_id, deadline)
-                relayed = operation.method.decode_request(asked.request)
-                return await self._ask_once(node_id, asked.group_id, operation, relayed, deadline)
-            return await self._serve_locally(asked.group_id, operation, asked.request)
+                node_id, _ = await self.hold(group_id, deadline)
+                answer = await self._ask_once(node_id, group_id, operation, decoded, deadline)
+            else:
+                answer = await self._serve_locally(group_id, operation, decoded)
+            if isinstance(answer, wire.OperationResponse):
+                return answer
+            return wire.OperationResponse(response=operation.method.encode_response(answer))
 
         self._cluster.calls.serve(_peer_method(path), serve)
         return operation
@@ -341,6 +352,8 @@ class PartitionRouter:
                 trouble, in_doubt = f"node {node_id} {role}, but: {error}", True
                 await asyncio.sleep(min(_RETRY_S, deadline.left_s()))
                 continue
+            if not isinstance(answer, wire.OperationResponse):
+                return answer
             match answer.WhichOneof("outcome"):
                 case "response":
                     if len(encoded := answer.response) >= LARGE_BYTES:
@@ -418,17 +431,18 @@ class PartitionRouter:
         deadline: Deadline,
         *,
         relay: bool = False,
-    ) -> wire.OperationResponse:
+    ) -> R | wire.OperationResponse:
+        """Returns the response itself if the operation has succeeded on this node."""
         timeout_s = min(deadline.left_s(), _ATTEMPT_S_MAX)
-        body = operation.method.encode_request(request)
         if node_id == self._cluster.node_id:
             try:
                 async with asyncio.timeout(timeout_s):
-                    return await self._serve_locally(group_id, operation, body)
+                    return await self._serve_locally(group_id, operation, request)
             except TimeoutError:
                 return _retry_response(
                     wire.RETRY_REASON_IN_DOUBT, "the leader did not answer in time"
                 )
+        body = operation.method.encode_request(request)
         return await self._cluster.calls.ask(
             node_id,
             _peer_method(operation.method.path),
@@ -437,14 +451,14 @@ class PartitionRouter:
         )
 
     async def _serve_locally(
-        self, group_id: int, operation: PartitionOperation[Any, Any], body: bytes
-    ) -> wire.OperationResponse:
+        self, group_id: int, operation: PartitionOperation[Q, R], request: Q
+    ) -> R | wire.OperationResponse:
         local = self.led_here(group_id)
         if local is None:
             text = f"node {self.node_id} does not lead"
             return _retry_response(wire.RETRY_REASON_NOT_LEADER, text)
         try:
-            answer = await self._run_with_repair(local, operation, body)
+            return await self._run_with_repair(local, operation, request)
         except NotLeader as error:
             return _retry_response(wire.RETRY_REASON_NOT_LEADER, str(error))
         except (Transferring, ProposalLost, LeaderNotReady) as error:
@@ -453,14 +467,14 @@ class PartitionRouter:
             return _retry_response(wire.RETRY_REASON_IN_DOUBT, str(error))
         except Exception as error:  # It becomes the response, and `refused_of` logs any bug.
             return wire.OperationResponse(error=refused_of(error).error)
-        return wire.OperationResponse(response=operation.method.encode_response(answer))
 
     async def _run_with_repair(
-        self, local: LocalReplica, operation: PartitionOperation[Any, R], body: bytes
+        self, local: LocalReplica, operation: PartitionOperation[Q, R], request: Q
     ) -> R:
         while True:
+            given = deepcopy(request) if operation.edits_request else request
             try:
-                return await operation.run(local, operation.method.decode_request(body))
+                return await operation.run(local, given)
             except (CorruptEntry, CorruptRow) as error:
                 if not await self.repair(local, error):
                     raise
