@@ -87,4 +87,4 @@ SALVAGED_REPLICAS: Final = 16  # Replacing a replica on its node; skipping forgo
 
 POLICIES: Final = 17  # The catalog holds policies, which all leaders apply.
 DELAYED_TOPICS: Final = 17  # A delayed message of a JMS topic waits as a record.
-NAMED_GROUPS: Final = 17  # A message that names its group is grouped in any queue.
+GRANT_TERMS: Final = 17  # A lease from the cursor can have a priority and an expiry.
