@@ -124,6 +124,13 @@ class ReplicatedSource:
     async def count_ready(self) -> int:
         return await self._count_ready()
 
+    @property
+    def leased(self) -> tuple[str, int]:
+        if (shared := self._shared) is None:
+            return "", 0
+        unanswered = sum(count - one.confirmed for one, count in shared.settlements())
+        return shared.session_id, shared.delivered + unanswered
+
     def holds(self, receipt: Any) -> bool:
         """Returns whether the message came through the present session of this source."""
         return self._shared is not None and self._shared.holds(receipt[0].holdings)

@@ -48,6 +48,7 @@ class SharedSession:
         settings: Callable[[], QueueSettings | None],
     ) -> None:
         self.session = session
+        self.session_id = ""  # This is known once the session is open.
         self.buffer: deque[SourcedMessage] = deque()
         self.buffered_bytes = 0
         self.record_bytes = 0  # the recent average size of a record

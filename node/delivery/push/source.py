@@ -126,6 +126,15 @@ class MessageSource(SettlingSource, Protocol):
         """Returns the next message, which has to be settled, and how many others are ready."""
 
 
+class LeasingSource(Protocol):
+    """Describes what the sources of replicated queues have in addition."""
+
+    @property
+    def leased(self) -> tuple[str, int]:
+        """Has the session's id, which is empty between two sessions, and how many of its records
+        consumers hold or have settled without an answer."""
+
+
 class ReadOnlySource:
     """Is the base of sources that read without leasing. A receipt is a partition and an offset."""
 

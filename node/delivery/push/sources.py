@@ -194,6 +194,7 @@ class ReplicatedSources:
         async def receive(event: wire.ConsumeResponse) -> None:
             assert shared is not None
             if event.HasField("opened"):
+                shared.session_id = event.opened.session_id
                 source.use_session(shared)
             elif source.failure is None:
                 await shared.receive(event)

@@ -117,6 +117,10 @@ class MovableSource:
     async def count_ready(self) -> int:
         return await self._current.count_ready()
 
+    @property
+    def leased(self) -> tuple[str, int]:
+        return self._current.leased
+
     def place_of(self, receipt: Any) -> tuple[int, int]:
         return self._current.place_of(receipt)
 
