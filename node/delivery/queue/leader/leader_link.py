@@ -27,7 +27,6 @@ from node.partition.queues.presence import SessionPresence
 from node.partition.queues.rows import Lease
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
-from node.v1 import wire_pb2 as wire
 
 FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
@@ -69,7 +68,9 @@ class LeaderLink:
             return
         match kind:
             case "ack":
-                self._ack(request.ack)
+                ack = request.ack
+                answer = partial(self._respond_to_ack, ack.partition, ack.number)
+                self.acknowledge(ack.partition, ack.request, ack.renews_credit, answer)
             case "watch":
                 self._watch(self._consumer, request.watch)
             case "spare_credit":
@@ -121,7 +122,8 @@ class LeaderLink:
                 del self._changed[consumer]
                 response = await self._next_response(consumer)
                 if response is not None:
-                    self._changed[consumer] = None  # there may be more
+                    if consumer.has_output:
+                        self._changed[consumer] = None
                     return response
             else:
                 self._burst_messages = 1
@@ -165,22 +167,28 @@ class LeaderLink:
             self._changed.pop(attached.consumer, None)
             attached.leader.sessions.detach(attached.consumer)
 
-    def _ack(self, ack: pb.LinkAck) -> None:
-        """A failure needs no answer: the consumer is detached, and its node repeats the request."""
+    def acknowledge(
+        self,
+        partition: int,
+        request: pb.SettleRequest,
+        renews_credit: bool,
+        answer: Callable[[bytes], None],
+    ) -> None:
+        """Takes the fields of a LinkAck, and passes the outcomes to `answer`.
 
-        def answer(outcomes: asyncio.Future[bytes]) -> None:
+        A failure needs no answer: the consumer is detached, and its node repeats the request.
+        """
+
+        def ended(outcomes: asyncio.Future[bytes]) -> None:
             self._pending_acks -= 1
             if outcomes.exception() is None:
-                result = pb.LinkAckResult(
-                    partition=ack.partition, number=ack.number, outcomes=outcomes.result()
-                )
-                self._respond(ack_result=result)
+                answer(outcomes.result())
 
-        if (attached := self._attached.get(ack.partition)) is not None:
+        if (attached := self._attached.get(partition)) is not None:
             self._pending_acks += 1
             attached.leader.settle(
-                ack.request, attached.consumer, renews_credit=ack.renews_credit
-            ).add_done_callback(answer)
+                request, attached.consumer, renews_credit=renews_credit
+            ).add_done_callback(ended)
             self._was_renewed = bool(attached.consumer.unsent)
 
     def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
@@ -206,6 +214,10 @@ class LeaderLink:
     def _respond(self, **response: Any) -> None:
         self._responses.append(pb.ConsumeLinkResponse(**response))
         self._woken.set()
+
+    def _respond_to_ack(self, partition: int, number: int, outcomes: bytes) -> None:
+        result = pb.LinkAckResult(partition=partition, number=number, outcomes=outcomes)
+        self._respond(ack_result=result)
 
     def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
         refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
@@ -236,11 +248,8 @@ class LeaderLink:
             skipped = record_skipped(consumer.limits, partition, consumer.skipped.popleft())
             return pb.ConsumeLinkResponse(record_skipped=skipped)
         while consumer.unsent:
-            delivery = await attached.next_delivery(self._repair)
-            if delivery is not None:
+            if (response := await attached.next_delivery(self._repair)) is not None:
                 consumer.sent_at = asyncio.get_running_loop().time()
-                response = pb.ConsumeLinkResponse()
-                response.delivery.CopyFrom(delivery)  # The constructor would copy it three times.
                 return response
         # The state counts the deliveries above, so it must follow them.
         state = consumer.next_state()
@@ -256,7 +265,7 @@ class AttachedPartition:
     consumer: AttachedConsumer
     _pauses_due: int = 0
 
-    async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
+    async def next_delivery(self, repair: Repair) -> pb.ConsumeLinkResponse | None:
         """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
         consumer = self.consumer
         lease_id = consumer.next_lease()
@@ -279,37 +288,30 @@ class AttachedPartition:
             return delivery
         return None
 
-    def _delivery(self, lease_id: int, lease: Lease) -> wire.Delivery | None:
+    def _delivery(self, lease_id: int, lease: Lease) -> pb.ConsumeLinkResponse | None:
         consumer, replica, reader = self.consumer, self.local.store, self.leader.reader
         stored = reader.lookup(lease.base_offset + first_bit(lease.bits))
         if stored is None:
             return None  # trimmed
-        expires_at_ms = None
+        response = pb.ConsumeLinkResponse()
+        delivery, history = response.delivery, lease.history  # A constructor would copy it.
         if lease.expires_at_ms and replica.leader_term:
             now = replica.stamp()
-            expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
+            delivery.lease_expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
         leased = list(runs(lease.base_offset, lease.bits))
         base_offset, batch = leased_batch(lease, leased, stored, reader, consumer.limits)
-        if lease.history.delivery_count == 1:
+        if history.delivery_count == 1:
             replica.count_delivery(stored)
-        return wire.Delivery(
-            partition=consumer.partition,
-            base_offset=base_offset,
-            next_offset=leased[-1][1] + 1,
-            append_time_ms=stored.append_time_ms,
-            batch=batch,
-            ranges=[
-                wire.DeliveryRange(
-                    first=first,
-                    last=last,
-                    delivery_count=lease.history.delivery_count,
-                    failed_attempts=lease.history.failed_attempts,
-                    first_delivered_at_ms=lease.history.first_delivered_at_ms,
-                )
-                for first, last in leased
-            ],
-            lease_id=lease_id,
-            lease_expires_at_ms=expires_at_ms,
-            leader_epoch=self.local.group.term,
-            topic_id=self.leader.topic_id,
-        )
+        delivery.partition, delivery.lease_id = consumer.partition, lease_id
+        delivery.base_offset, delivery.next_offset = base_offset, leased[-1][1] + 1
+        delivery.append_time_ms, delivery.batch = stored.append_time_ms, batch
+        delivery.leader_epoch, delivery.topic_id = self.local.group.term, self.leader.topic_id
+        for first, last in leased:
+            delivery.ranges.add(
+                first=first,
+                last=last,
+                delivery_count=history.delivery_count,
+                failed_attempts=history.failed_attempts,
+                first_delivered_at_ms=history.first_delivered_at_ms,
+            )
+        return response

@@ -148,6 +148,11 @@ class AttachedConsumer:
         return self._state.backlog != _IDLE
 
     @property
+    def has_output(self) -> bool:
+        """Whether its link has anything to send."""
+        return bool(self.unsent or self.skipped or self._is_state_due or self.phase is DETACHED)
+
+    @property
     def has_credit(self) -> bool:
         return self._unused()[0] > 0
 
