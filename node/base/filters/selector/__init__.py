@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from weakref import WeakValueDictionary
 
+from node.base.filters.selector.equalities import Equality
 from node.base.filters.selector.expressions import Evaluate
 from node.base.filters.selector.operations import EvaluationFailed
 from node.base.filters.selector.parser import Parser
@@ -40,11 +41,15 @@ _COMPILING_US_PER_CHARACTER = 6
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Selector:
-    """Holds a compiled selector. `cost_us` covers the steps that are cheap for any record."""
+    """Holds a compiled selector. `cost_us` covers the steps that are cheap for any record.
+
+    A record that it selects satisfies all `equalities`.
+    """
 
     text: str
     identifiers: frozenset[str]
     cost_us: int
+    equalities: tuple[Equality, ...]
     _test: Evaluate
 
     def selects(self, values: Values) -> bool:
@@ -89,8 +94,9 @@ def _compiled(text: str) -> Selector:
         raise SelectorError(1, f"a selector may have at most {SELECTOR_BYTES_MAX} bytes")
     if (selector := _in_use.get(text)) is None:
         parser = Parser(text)
-        test = parser.parse()
-        selector = Selector(text, frozenset(parser.identifiers), parser.operands, test)
+        condition = parser.parse()
+        names, test = frozenset(parser.identifiers), condition.test or condition.evaluate
+        selector = Selector(text, names, parser.operands, condition.equalities, test)
         _in_use[text] = selector
     return selector
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from node.base.filters.cel import ORDERS
 from node.base.filters.java_values import JavaInt, UntypedText
+from node.base.filters.selector.equalities import Equality, equalities_of, in_all, in_any
 from node.base.filters.selector.like import LikePattern
 from node.base.filters.selector.operations import (
     ARITHMETIC,
@@ -34,7 +35,8 @@ class Expression(NamedTuple):
 
     Only a condition has `test`, which is used where UNKNOWN and FALSE need not be told apart. It
     may stop earlier than `evaluate`, and so avoid an operand whose evaluation would fail.
-    `depth` counts the closures that call each other. Only an identifier has `name`.
+    `depth` counts the closures that call each other. Only an identifier has `name`, and only a
+    constant has `value`. A condition is true only for records that satisfy all its `equalities`.
     """
 
     evaluate: Evaluate
@@ -43,14 +45,17 @@ class Expression(NamedTuple):
     name: str | None = None
     is_literal: bool = False
     value: object = None
+    equalities: tuple[Equality, ...] = ()
 
 
 def _above(*operands: Expression) -> int:
     return 1 + max(map(_depth_of, operands))
 
 
-def _condition(evaluate: Evaluate, *operands: Expression) -> Expression:
-    return Expression(evaluate, _above(*operands), evaluate)
+def _condition(
+    evaluate: Evaluate, *operands: Expression, equalities: tuple[Equality, ...] = ()
+) -> Expression:
+    return Expression(evaluate, _above(*operands), evaluate, equalities=equalities)
 
 
 def literal(value: object) -> Expression:
@@ -99,7 +104,8 @@ def junction(operands: Sequence[Expression], *, decisive: bool) -> Expression:
                 return decisive
         return not decisive
 
-    return Expression(evaluate, _above(*operands), test)
+    required = (in_any if decisive else in_all)([operand.equalities for operand in operands])
+    return Expression(evaluate, _above(*operands), test, equalities=required)
 
 
 def inverse(operand: Expression) -> Expression:
@@ -117,6 +123,9 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
     read_left, read_right, name, constant = left.evaluate, right.evaluate, left.name, right.value
     if name is not None and name == right.name:
         return _condition(lambda _: True, left)  # Even a byte array equals itself.
+    required = equalities_of(name, constant, converts_strings) or equalities_of(
+        right.name, left.value, converts_strings
+    )
     if name is not None and (alike := _alike_types(constant)):
 
         def with_literal(values: Values) -> bool | None:
@@ -128,7 +137,7 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
             values.spent_us += _OPERATION_US
             return are_equal(value, constant, converts_strings)
 
-        return _condition(with_literal, left)
+        return _condition(with_literal, left, equalities=required)
 
     def evaluate(values: Values) -> bool | None:
         one, other = read_left(values), read_right(values)
@@ -139,7 +148,7 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
         values.spent_us += _operation_us(one)
         return other is not None and are_equal(one, other, converts_strings)
 
-    return _condition(evaluate, left, right)
+    return _condition(evaluate, left, right, equalities=required)
 
 
 def _is_long(operand: Any) -> bool:
@@ -217,7 +226,9 @@ def between(
 def membership(operand: Expression, texts: frozenset[str]) -> Expression:
     read = operand.evaluate
     return _condition(
-        lambda values: value in texts if type(value := read(values)) in _TEXTS else None, operand
+        lambda values: value in texts if type(value := read(values)) in _TEXTS else None,
+        operand,
+        equalities=(Equality(operand.name, tuple(texts)),) if operand.name else (),
     )
 
 
@@ -241,7 +252,8 @@ def negative(operand: Expression, times: int) -> Expression:
             value = negate(value)
         return value
 
-    return Expression(evaluate, operand.depth + times)
+    constant = None if operand.value is None else evaluate(Values(lambda _: None))
+    return Expression(evaluate, operand.depth + times, value=constant)
 
 
 def arithmetic(sign: str, left: Expression, right: Expression) -> Expression:

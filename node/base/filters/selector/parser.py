@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from node.base.filters.cel import ORDERS
 from node.base.filters.selector import expressions as build
-from node.base.filters.selector.expressions import Evaluate, Expression
+from node.base.filters.selector.expressions import Expression
 from node.base.filters.selector.like import LikePattern
 from node.base.filters.selector.tokens import SelectorError, Token, number_of, tokens_of, unquoted
 
@@ -39,8 +39,8 @@ class Parser:
         self._atoms: dict[str, Expression] = {}  # The densest selectors repeat their operands.
         self._slow_like_characters = 0
 
-    def parse(self) -> Evaluate:
-        """Raises SelectorError."""
+    def parse(self) -> Expression:
+        """Returns a condition. Raises SelectorError."""
         first = self._next
         expression = self._disjunction()
         if self._next.kind != "end":
@@ -49,7 +49,7 @@ class Parser:
         if condition.depth > DEPTH_MAX:
             problem = f"more than {DEPTH_MAX} operators are applied to each other's results"
             raise SelectorError(first.position, problem)
-        return condition.test or condition.evaluate
+        return condition
 
     def _disjunction(self) -> Expression:
         operands = [(self._next, self._conjunction())]

@@ -1,0 +1,96 @@
+"""Describes the equalities that a selector requires, in a form that an index can look up.
+
+Values that a selector can find equal have the same fingerprint. The reverse does not hold, so the
+selector itself must still judge the records that an index finds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+from zlib import crc32
+
+from node.base.filters.java_values import JavaFloat, JavaInt
+from node.base.filters.selector.numbers import parse_number, to_float
+
+# These differ between the deliveries of one record.
+_CHANGING = ("JMSXDeliveryCount", "JMSRedelivered")
+_EXACT_DOUBLE_MAX, _LONG_MAX = 1 << 53, 1 << 63
+
+Constant = str | int | float
+
+
+class Equality(NamedTuple):
+    """States that a record matches only if an identifier equals one of the constants."""
+
+    name: str
+    constants: tuple[Constant, ...]
+    converts_strings: bool = False
+
+    def fingerprints(self) -> frozenset[int]:
+        """Returns those of all values that satisfy the equality."""
+        return frozenset(
+            fingerprint(value) for one in self.constants for value in self._equivalents(one)
+        )
+
+    def _equivalents(self, constant: Constant) -> Iterator[object]:
+        """Yields the constant in each type to which a comparison may convert it."""
+        yield constant
+        if not isinstance(constant, str):
+            yield float(constant)
+            yield to_float(constant)
+        elif self.converts_strings:
+            yield True
+            for kind in (int, float, JavaFloat):
+                if (number := parse_number(constant, kind)) is not None:
+                    yield number
+
+
+def equalities_of(name: str | None, constant: object, converts: bool) -> tuple[Equality, ...]:
+    """Returns what `name = constant` requires, or nothing if an index cannot look it up."""
+    if name is None or name in _CHANGING or not isinstance(constant, Constant):
+        return ()
+    is_exact = type(constant) is float and abs(constant) < _EXACT_DOUBLE_MAX
+    if is_exact or type(constant) in (str, JavaInt, int):
+        return (Equality(name, (constant,), converts),)
+    return ()  # Many longs equal a large double, and most texts convert to FALSE.
+
+
+def in_all(operands: list[tuple[Equality, ...]]) -> tuple[Equality, ...]:
+    """Returns what an AND requires, with one equality for each identifier."""
+    return tuple({one.name: one for operand in operands for one in operand}.values())
+
+
+def in_any(operands: list[tuple[Equality, ...]]) -> tuple[Equality, ...]:
+    """Returns what an OR requires of the identifiers that each of its operands restricts."""
+    by_name: dict[str, list[Equality]] = {}
+    for operand in operands if all(operands) else ():
+        for one in operand:
+            by_name.setdefault(one.name, []).append(one)
+    return tuple(
+        Equality(
+            name,
+            tuple(constant for one in found for constant in one.constants),
+            any(one.converts_strings for one in found),
+        )
+        for name, found in by_name.items()
+        if len(found) == len(operands)
+    )
+
+
+def fingerprint(value: object) -> int:
+    """Returns 32 bits. A text that spells a number has the fingerprint of that number."""
+    if isinstance(value, str):
+        if (number := parse_number(value, int)) is None:
+            number = parse_number(value, float)
+        # Long decimal ids would otherwise be rounded to the same double.
+        if number is None or not abs(number) <= _LONG_MAX:
+            return crc32(value.encode(errors="surrogatepass"))
+        value = number
+    if isinstance(value, bool):
+        return 1
+    if not isinstance(value, int | float):
+        return 0
+    is_whole = math.isfinite(value) and value == int(value)
+    return crc32(b"%d" % value if is_whole else b"%r" % float(value))

@@ -1,0 +1,145 @@
+"""Lets a new selector that tests equality skip the records that other selectors have read.
+
+Request/reply clients use a new selector for each request. The index is a by-product of their
+searches, so it reads nothing itself and stays empty on a queue without such selectors. Records are
+addressed by a block and a place in it, and what the index does not know is simply evaluated.
+"""
+
+from __future__ import annotations
+
+from array import array
+from dataclasses import dataclass, field
+from itertools import compress
+
+from node.base.filters.selector import Selector, Values
+from node.base.filters.selector.equalities import fingerprint
+from node.base.work.budget import WorkBudget
+from node.partition.offset_bits import bits_at
+
+IDENTIFIERS_MAX = 8
+BYTES_MAX = 32 << 20
+
+_COLUMN_BYTES, _RECORD_BYTES = 1_000, 6
+_FINGERPRINT_US, _CONSTANT_US = 3, 12
+_SEARCHED_PER_US, _COMPARED_PER_US = 400, 8
+_FEW_FINGERPRINTS = 16
+_STALE_RECORDS_MAX, _STALE_BYTES_MAX = 100, 64 << 10
+
+
+@dataclass(slots=True)
+class _Column:
+    """Holds one identifier's fingerprints in one block, in the order in which they were read."""
+
+    known: int = 0  # the bits of `places`
+    places: array[int] = field(default_factory=lambda: array("H"))
+    fingerprints: array[int] = field(default_factory=lambda: array("I"))
+
+    @property
+    def size_bytes(self) -> int:
+        return _COLUMN_BYTES + _RECORD_BYTES * len(self.places)
+
+
+class EqualityIndex:
+    """Holds the fingerprints of one queue's records for the most recently used identifiers."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self.columns: dict[str, dict[int, _Column]] = {}  # by block; the least recently used first
+
+    def use(self, name: str) -> None:
+        self.columns[name] = self.columns.pop(name, {})
+        if len(self.columns) > IDENTIFIERS_MAX:
+            dropped = self.columns.pop(next(iter(self.columns)))
+            self.size_bytes -= sum(column.size_bytes for column in dropped.values())
+
+    def add(self, name: str, block: int, place: int, values: Values) -> None:
+        if (columns := self.columns.get(name)) is None or self.size_bytes >= BYTES_MAX:
+            return
+        if (column := columns.get(block)) is None:
+            column = columns[block] = _Column()
+            self.size_bytes += _COLUMN_BYTES
+        if not column.known >> place & 1:
+            column.known |= 1 << place
+            column.places.append(place)
+            column.fingerprints.append(fingerprint(values[name]))
+            self.size_bytes += _RECORD_BYTES
+            values.spent_us += _FINGERPRINT_US
+
+    def forget(self, block: int) -> None:
+        for columns in self.columns.values():
+            if (column := columns.pop(block, None)) is not None:
+                self.size_bytes -= column.size_bytes
+
+    def prune(self, block: int, records: int) -> None:
+        """Forgets a block if most of what it holds are records that have left the queue."""
+        columns = (one[block] for one in self.columns.values() if block in one)
+        if any(len(column.places) > 4 * records + _STALE_RECORDS_MAX for column in columns):
+            self.forget(block)
+
+    def trim(self, records: int) -> None:
+        """Does the same for the whole index, for a queue that does not track its blocks."""
+        if self.size_bytes > len(self.columns) * (4 * _RECORD_BYTES * records + _STALE_BYTES_MAX):
+            self.columns, self.size_bytes = {name: {} for name in self.columns}, 0
+
+
+class IndexedSelector:
+    """Evaluates one selector, and shares what it reads with the other selectors of its queue."""
+
+    def __init__(self, selector: Selector, index: EqualityIndex, budget: WorkBudget) -> None:
+        self.selector = selector
+        self._index = index
+        self._budget = budget
+        equalities = selector.equalities[:IDENTIFIERS_MAX]
+        self._wanted = {one.name: one.fingerprints() for one in equalities}
+        budget.spend(_CONSTANT_US * sum(len(one.constants) for one in equalities))
+        for name in self._wanted:
+            index.use(name)
+        # These hold the latest result of `excluded`, and the part of each column that it covers.
+        self._block = self._excluded = 0
+        self._searched: dict[str, tuple[_Column, int]] = {}
+
+    def selects(self, block: int, place: int, values: Values) -> bool:
+        """Works like `Selector.selects`. A match is not indexed, because it is about to leave."""
+        if self.selector.selects(values):
+            return True
+        for name in self._wanted:
+            self._index.add(name, block, place, values)
+        return False
+
+    def excluded(self, block: int) -> int:
+        """Returns the places of a block whose records are known not to match, as bits."""
+        if block != self._block:
+            self._block, self._excluded, self._searched = block, 0, {}
+        undecided = []
+        for name, wanted in self._wanted.items():
+            if (column := self._index.columns.get(name, {}).get(block)) is None:
+                continue
+            searched, start = self._searched.get(name, (column, 0))
+            start = start if searched is column else 0
+            self._searched[name] = column, len(column.places)
+            if not (places := column.places[start:]):
+                continue
+            fingerprints = column.fingerprints[start:]
+            if self._may_contain(fingerprints, wanted):
+                undecided.append((places, fingerprints, wanted, column.known))
+            else:
+                self._excluded |= _bits(places) if start else column.known
+        # The identifier that tells the records apart has usually left nothing for the others.
+        for places, fingerprints, wanted, known in undecided:
+            if known & ~self._excluded:
+                self._budget.spend(1 + len(places) // _COMPARED_PER_US)
+                others = [one not in wanted for one in fingerprints]
+                self._excluded |= _bits(array("H", compress(places, others)))
+        return self._excluded
+
+    def _may_contain(self, fingerprints: array[int], wanted: frozenset[int]) -> bool:
+        if len(wanted) > _FEW_FINGERPRINTS:
+            self._budget.spend(1 + len(fingerprints) // _COMPARED_PER_US // 4)
+            return not wanted.isdisjoint(fingerprints)
+        self._budget.spend(len(wanted) * (1 + len(fingerprints) // _SEARCHED_PER_US))
+        data = fingerprints.tobytes()
+        return any(array("I", [one]).tobytes() in data for one in wanted)
+
+
+def _bits(places: array[int]) -> int:
+    return bits_at(places, max(places) + 1) if places else 0
