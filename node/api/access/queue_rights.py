@@ -40,6 +40,11 @@ def with_chosen_name(key: str, spec: QueueSpec) -> QueueSpec:
     return replace(spec, attributes={**spec.attributes, server_named.CHOSEN_ATTRIBUTE: b""})
 
 
+def naming_subscriptions(spec: QueueSpec, context: RequestContext) -> QueueSpec:
+    """Lets an admitted caller give a name to a subscription of a topic that it administers."""
+    return replace(spec, may_name=lambda topic: context.has(Permission(Action.ADMIN, topic)))
+
+
 def require_on_queue(action: Action, context: RequestContext, queue: QueueHandle) -> None:
     """Checks a right again, because admission may not have known the queue's topic."""
     if context.authorizer is not None:

@@ -8,6 +8,7 @@ from functools import partial
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.queue_rights import (
     forwarding_rights,
+    naming_subscriptions,
     queue_right,
     require_on_queue,
     with_chosen_name,
@@ -136,7 +137,12 @@ class NamedQueueApi:
         check = partial(require_on_queue, Action.ADMIN, context)
         spec = spec_of(request) if is_server_named else with_chosen_name(key, spec_of(request))
         return await self._service.declare(
-            key, request.name, spec, context, owner=owner, check=check
+            key,
+            request.name,
+            naming_subscriptions(spec, context),
+            context,
+            owner=owner,
+            check=check,
         )
 
     async def _get(

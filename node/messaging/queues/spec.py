@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from node.base.records.ingest import BYTES_LIMIT
@@ -28,6 +28,8 @@ class QueueSpec:
     subscription: str = ""
     # This full name is used instead if that topic keeps a backlog, as those of ActiveMQ clients do.
     spare_topic: str = ""
+    # Whether the name TOPIC::SUBSCRIPTION may stand for an existing subscription of this topic.
+    may_name: Callable[[str], bool] = lambda _topic: False
     # Where a new subscription begins in an existing topic. The default is its end.
     start: StartPosition = field(default_factory=StartPosition)
     # This replaces the policy of an existing queue.

@@ -16,9 +16,10 @@ from node.protocols.sqs.queue_attributes import redrive_policy
 from node.protocols.sqs.sqs_queue import SqsQueue
 
 # This is wider than what CreateQueue allows, so that queues of other protocols can be used.
-_NAME = re.compile(r"[A-Za-z0-9_.-]{1,200}")
+# They include the names of subscriptions, which have the form TOPIC::SUBSCRIPTION.
+_NAME = re.compile(r"[A-Za-z0-9_.-]{1,200}|(?=.*::)[A-Za-z0-9_.:-]{1,200}")
 _ACCOUNT = re.compile(r"[0-9]{12}")
-_ARN = re.compile(r"arn:aws[a-z-]*:sqs:([^:]*):([^:]*):([^:]+)")
+_ARN = re.compile(r"arn:aws[a-z-]*:sqs:([^:]*):([^:]*):([^:]+|(?=.*::).+)")
 _CACHED_MAX = 4_096
 
 

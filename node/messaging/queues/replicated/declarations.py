@@ -20,7 +20,8 @@ from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
+from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -33,6 +34,7 @@ BATCH_BYTES_MAX = 4 << 20
 
 _QUEUES_PER_TURN = 200
 _SPARE_SUBSCRIPTION = "messages"
+_SEPARATOR = "::"  # as in the fully qualified queue names of ActiveMQ Artemis
 _NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
 
 
@@ -155,7 +157,10 @@ class QueueDeclarations:
             raise RequestRefused("ALREADY_EXISTS", f"the object {key} is not a valid queue")
         topic_name, subscription = full_name(spec.topic or key), spec.subscription or SUBSCRIPTION
         topic = self._catalog.topic_by_name(topic_name)
-        if topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
+        if topic is None and (named := self._named_subscription(key, name, spec)) is not None:
+            topic, subscription = named
+            topic_name = topic.name
+        elif topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
             # A subscription called `queue` would be a second queue, with the spare topic's name.
             topic_name, subscription = spec.spare_topic, _SPARE_SUBSCRIPTION
             topic = self._catalog.topic_by_name(topic_name)
@@ -183,6 +188,15 @@ class QueueDeclarations:
             topic=_NO_TOPIC if topic else self._new_topic(topic_name, spec.topic_config),
             subscription=_new_subscription(topic_name, subscription, spec, topic is None),
         )
+
+    def _named_subscription(self, key: str, name: str, spec: QueueSpec) -> tuple[Topic, str] | None:
+        """Returns the existing subscription that a name of the form TOPIC::SUBSCRIPTION means."""
+        first, _, last = name.rpartition(_SEPARATOR)
+        if not (first and last):
+            return None
+        topic = self._catalog.topic_by_name(f"{namespace_of(key)}/{escape(first)}")
+        row = self._catalog.subscription_by_name(topic.number, escape(last)) if topic else None
+        return (topic, row.name) if topic and row and spec.may_name(topic.name) else None
 
     def _new_topic(self, name: str, overrides: pb.TopicConfig) -> t.CreateTopic:
         record_bytes = overrides.record_bytes_max or RECORD_BYTES_MAX
