@@ -37,7 +37,7 @@ _CONTROLLER_MACHINE = _each(
 )
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
-    "catalog restore routing security objects.apply objects.commands objects.model "
+    "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
     "topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
 )
 
@@ -81,6 +81,8 @@ EXCEPTIONS = {
     _each("node.partition", "coordinator redis_groups redis_streams"): (
         *("node.v1", "quorumq.v1", "google.protobuf"),
     ),
+    # The attributes of a queue are part of its stored definition.
+    ("node.store.metadata.holding_queues",): ("node.v1", "google.protobuf"),
     # The connections between nodes are set up and used here.
     ("node.server", "node.base.rpc", "node.base.tls"): (
         *_each("cluster", "identity multiplexer peer_server transport"),
@@ -103,6 +105,7 @@ LIBRARIES = {
     "node.cli.backup": "boto3 botocore urllib3",
     "node.server": "grpc grpc_health prometheus_client structlog uvloop",
     "node.protocols.activemq": "wsproto",
+    "node.store.metadata.policies.patterns": "pcre2",
     "node.protocols.grpc": "grpc grpc_reflection",
     "node.protocols.http": "aiohttp",
     "node.protocols.kafka": "aiokafka cramjam google_crc32c kafka zstandard",
