@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from node.api.auth import server_named
 from node.api.auth.group_rules import GroupRules
 from node.api.auth.permissions import Action, Permission, Principal
+from node.store.metadata.holding_queues import HOLDING_SUFFIX, held_for
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.security.model import TRANSACTIONAL_ID_PREFIX, AclRule
 from node.store.metadata.security.tables import SecurityTables
@@ -32,6 +34,8 @@ class Authorizer:
         if principal.is_unrestricted:
             return True
         topic = permission.topic
+        if topic is not None and (served := held_for(self._catalog, topic)) is not None:
+            return self.allows(principal, _on_served_topic(permission, served))
         if topic is not None and self._is_server_named(topic):
             return self._allows_owned(principal, permission, topic)
         if permission.is_temporary and self.is_user_of(principal, namespace_of(topic or "")):
@@ -113,6 +117,14 @@ class Authorizer:
                     continue  # Not caching these keeps the cache within the catalog's limits.
                 index = self._indexes[name] = _RuleIndex([row.rule for row in rows])
             yield index
+
+
+def _on_served_topic(permission: Permission, topic: str) -> Permission:
+    """Returns what a permission on a holding queue needs, which counts as a subscription of its
+    topic. A record that is produced straight to it would evade the topic's limits."""
+    action = Action.ADMIN if permission.action is Action.PRODUCE else permission.action
+    subscription = permission.subscription and HOLDING_SUFFIX
+    return replace(permission, action=action, topic=topic, subscription=subscription)
 
 
 class _RuleIndex:

@@ -32,7 +32,7 @@ from node.api.destinations.temporary_topic import TemporaryTopic
 from node.api.queues.consuming import ConsumingApi
 from node.api.queues.following import FollowingApi
 from node.api.queues.named_queues import NamedQueueApi
-from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX
+from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX, BatchLimits
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
@@ -46,9 +46,10 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.service import RoutingCore
+from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE, holding_key, holding_topic
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.routing.model import DEFAULT_EXCHANGE
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, RESERVED_PREFIX
+from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.queue_settings import subscription_config_of
 from node.store.metadata.topics.subscription_settings import effective_config
@@ -86,6 +87,8 @@ class SendTarget(NamedTuple):
     is_replicated: bool
     takes_dedup_ids: bool
     takes_priorities: bool = True
+    # A holding queue has the limits of its topic here, if they are lower than its own.
+    limits: BatchLimits | None = None
 
 
 def dead_letters(queue: NamedQueue) -> bool:
@@ -154,8 +157,7 @@ class DestinationApi:
     async def join(self) -> None:
         """Works like `catch_up`, but also returns when this node `is_cut_off`."""
         with AS_REFUSALS:
-            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
-            await self._routing.barrier.join()
+            await self._routing.topology.join(features.MESSAGE_GROUPS)
 
     async def catch_up(self, context: RequestContext, *, is_thorough: bool = False) -> None:
         """Waits for the destinations whose creation an ActiveMQ client has seen. With
@@ -276,6 +278,38 @@ class DestinationApi:
         if topic is None or (not is_open and any(self.directory.lacking_member(namespace, name))):
             return None
         return self._topic_target(namespace, topic)
+
+    def holding_target(self, namespace: str, target: SendTarget) -> SendTarget | None:
+        """Returns where the delayed messages of a topic wait, with the rights of that topic."""
+        topic = self._catalog.topic_by_name(target.resource)
+        if topic is None or (holding := holding_topic(self._catalog, topic.name)) is None:
+            return None
+        queue = self._queues.declarations.directory.get(holding.name)
+        if queue is None or queue.is_opening:
+            return None
+        limits = settings_of(topic).limits
+        return target._replace(
+            route=self._route(namespace, RoutedQueue(topic.name, topic.name, None, queue.topic_id)),
+            takes_dedup_ids=settings_of(holding).machine.dedup_window_count > 0,
+            limits=None if limits == settings_of(holding).limits else limits,
+        )
+
+    async def open_holding_queue(self, target: SendTarget, context: RequestContext) -> None:
+        """Creates the holding queue of a topic, for a caller who may send to that topic.
+
+        It does nothing if the cluster is too old or too full, or if the name is taken.
+        """
+        topic, key = self._catalog.topic_by_name(target.resource), holding_key(target.resource)
+        if topic is None or self._catalog.counters.machine_version < features.DELAYED_TOPICS:
+            return
+        declarations = self._queues.declarations
+        with ignoring("QUOTA"), AS_REFUSALS:
+            if self._catalog.topic_by_name(key) is None:
+                await declarations.declare(
+                    key, key.partition("/")[2], _holding_spec(topic), context
+                )
+            if holding_topic(self._catalog, topic.name) is not None:
+                await declarations.find(key, context, fresh=False)  # This completes its opening.
 
     # --- replicated destinations -----------------------------------------------------------------
 
@@ -575,6 +609,20 @@ def _queue_spec(name: str, context: RequestContext, *, is_auto_delete: bool = Fa
     config = _subscription_config(name, has_groups=True, is_auto_delete=is_auto_delete)
     spare = context.queue_key(name + QUEUE_SUFFIX)
     return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)
+
+
+def _holding_spec(topic: Topic) -> QueueSpec:
+    """Names an exchange that cannot exist, only so that due records become dead letters."""
+    policy = QueueConfig(length_max=0, dead_letter_exchange=f"{RESERVED_PREFIX}delayed")
+    storage = pb.TopicConfig()
+    storage.CopyFrom(_STORAGE)
+    if topic.replication_factor > REPLICATION_FACTOR:
+        storage.replication_factor = topic.replication_factor
+    return QueueSpec(
+        subscription_config=subscription_config_of(QueueConfig(durable=True), policy),
+        topic_config=storage,
+        attributes={HOLDING_ATTRIBUTE: topic.name.encode()},
+    )
 
 
 def _subscriber_spec(subscriber: Subscriber, topic: str, start: StartPosition) -> QueueSpec:

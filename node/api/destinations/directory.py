@@ -13,6 +13,7 @@ from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE as DEAD_LETTER_QUEUE
@@ -154,6 +155,10 @@ class DestinationDirectory:
         topic = find(f"{namespace}/{escape(name)}")
         return None if topic is None or self._belongs_to_queue(topic) else topic
 
+    def held_for(self, queue: NamedQueue) -> str | None:
+        """Returns the full name of the topic whose delayed messages wait in the queue, if any."""
+        return held_for(self._catalog, queue.key)
+
     def topic_resource(self, namespace: str, name: str) -> str:
         """Returns the full name under which a topic is stored, or would be created."""
         if (topic := self.topic(namespace, name)) is not None:
@@ -214,7 +219,8 @@ class DestinationDirectory:
         self._forget_outdated()
         if (names := self._names.get(namespace)) is None:
             topics = (_name_of(topic.name) for topic in self._catalog.topics_in(namespace))
-            queues = map(_name_of, self._queues.keys_in(namespace))
+            keys = self._queues.keys_in(namespace)
+            queues = (_name_of(key) for key in keys if held_for(self._catalog, key) is None)
             names = self._names[namespace] = _Names(
                 sorted({name.removesuffix(TOPIC_SUFFIX) for name in topics} - {""}),
                 sorted(name for name in queues if name and not _is_internal(name)),

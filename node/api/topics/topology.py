@@ -13,6 +13,7 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
+from node.store.metadata.holding_queues import held_for
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.topic_settings import with_defaults
 from node.store.metadata.topology import PartitionMove, PartitionPlace, Topology
@@ -63,6 +64,9 @@ class TopologyApi:
         with AS_REFUSALS, await self._admission.admit("ListTopics", context):
             await self._topology.catch_up(Deadline.of(context))
             return [topic for topic in self._catalog.topics() if context.may_list(topic.name)]
+
+    def is_holding_queue(self, topic: Topic) -> bool:
+        return held_for(self._catalog, topic.name) is not None
 
     async def find_topics(
         self,

@@ -31,7 +31,8 @@ from node.cli.backup.translation import Translation
 from node.cli.backup.verify import verify
 from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog import PRODUCER_ID_MARGIN
-from node.store.metadata.objects.model import SCHEDULE_KIND
+from node.store.metadata.holding_queues import holding_key, topic_of
+from node.store.metadata.objects.model import QUEUE_KIND, SCHEDULE_KIND
 from node.store.metadata.restore.commands import restore_mark
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
@@ -122,9 +123,9 @@ class BackupRestore:
             text = f"the cluster has {target.active_nodes} active nodes"
             raise BackupFailed("NOT_ENOUGH_NODES", text)
         existing = {row.name: row for row in target.rows.topics}
-        topics = []
+        topics, wanted = [], {*self.names, *self._holding_queues()}
         for files, row in zip(self.backup.topics, self._catalog.topics, strict=True):
-            if self.names and row.name not in self.names:
+            if wanted and row.name not in wanted:
                 continue
             row.name = self.names.get(row.name, row.name)
             there = existing.pop(row.name, None)
@@ -146,6 +147,12 @@ class BackupRestore:
         if existing and not self.names and not is_started:
             raise _in_the_way(existing[min(existing)], _NEEDS_EMPTY_CLUSTER)
         return topics
+
+    def _holding_queues(self) -> list[str]:
+        """Returns those of the single topics. Like schedules, they need the topic's own name."""
+        keys = {holding_key(old) for old, new in self.names.items() if old == new}
+        queues = (row for row in self._catalog.objects if row.kind == QUEUE_KIND)
+        return [row.name for row in queues if row.name in keys and topic_of(row.name, row.value)]
 
     def _choose_replication(self, row: Topic, active_nodes: int) -> None:
         """The settings hold the pending factor; see node/store/metadata/topics/replication.py."""

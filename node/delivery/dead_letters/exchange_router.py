@@ -40,9 +40,11 @@ from node.delivery.dead_letters.routes import (
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.log.produce.fan_out_window import FanOutWindow, is_wide
 from node.partition.commands import DeadLetterOrigin
-from node.partition.offset_bits import offsets_of
+from node.partition.offset_bits import offsets_of, run_bits
+from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.model import Topic, namespace_of
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
@@ -155,6 +157,24 @@ class DeadLetterRouter:
         self._counters.lost_dead_letters += lost + unroutable
         parked = offsets_of(0, plan.routed & ~plan.retried)
         self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in parked)
+
+    async def forward(
+        self, topic: Topic, letters: Sequence[RoutedLetter], origin: DeadLetterOrigin
+    ) -> None:
+        """Stores the letters in one topic. Raises RequestRefused if the call should be repeated,
+        which includes a full queue."""
+        shares = {(topic.topic_id, ""): run_bits(0, len(letters))}
+        plan = RoutePlan(namespace_of(topic.name), DEFAULT_EXCHANGE, letters, shares, shares)
+        records = [letter.record.SerializeToString() for letter in letters]
+        if await self._store_all(plan, origin, records):
+            raise RequestRefused("QUOTA", f"a queue of topic {topic.name} is full")
+
+    def is_forwarded(self, origin: DeadLetterOrigin | None) -> bool:
+        """Returns whether a batch comes from a holding queue, which repeats it after a refusal."""
+        catalog = self._router.catalog
+        row = catalog.subscription_by_id(origin.subscription_id) if origin else None
+        source = catalog.topic(row.topic) if row else None
+        return source is not None and held_for(catalog, source.name) is not None
 
     async def _store_all(
         self, plan: RoutePlan, origin: DeadLetterOrigin, records: Sequence[bytes]

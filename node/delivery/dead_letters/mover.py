@@ -19,6 +19,8 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of, records_of
+from node.base.records.deaths import DEATHS_HEADER
+from node.base.records.headers import remove_headers
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
@@ -30,7 +32,7 @@ from node.delivery.dead_letters.letters import (
     retry_after_s,
     without_oldest_deaths,
 )
-from node.delivery.dead_letters.routes import RoutePlan
+from node.delivery.dead_letters.routes import RoutedLetter, RoutePlan
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -38,6 +40,7 @@ from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, FailedAttempt
+from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueSettings
@@ -129,6 +132,8 @@ class DeadLetterMover:
             topic_id, local.partition, queue.subscription_id, row.first_number
         )
         batch = _next_batch(local, queue)
+        if (served := held_for(self._router.catalog, source.name)) is not None:
+            return await self._to_served_topic(served, origin, batch)
         if target is None:
             return await self._through_exchange(local, leader, source, origin, batch)
         # A repeat is recognized only by the same partition, so added ones are not used.
@@ -137,6 +142,23 @@ class DeadLetterMover:
         below = (await self._store.store(partition, origin, batch_of(records))).next_number
         self._counters.plain_dead_letters += max(0, below - origin.number)
         return below
+
+    async def _to_served_topic(
+        self, name: str, origin: DeadLetterOrigin, batch: Sequence[_GivenUp]
+    ) -> int:
+        """Moves the due records of a holding queue, which arrive as ordinary messages."""
+        topic, letters = await self._router.topic(name, None, Deadline(_ASK_S)), []
+        for given_up in batch:
+            record = Record.FromString(given_up.data)
+            record.ClearField("due")
+            record.dedup_id = ""
+            # In a batch with an origin, a producer's header would pass for the broker's.
+            remove_headers(record, lambda header: header == DEATHS_HEADER)
+            letters.append(RoutedLetter(record, frozenset(), has_expired=False))
+            if len(letters) % _DEATHS_PER_STEP == 0:
+                await self._exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
+        await self._exchanges.forward(topic, letters, origin)
+        return origin.number + len(letters)
 
     async def _through_exchange(
         self,

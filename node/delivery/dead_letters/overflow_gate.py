@@ -26,6 +26,7 @@ class OverflowGate:
         is_kept = rules.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
         # The refusal aborts a transaction, none of whose records may appear anywhere.
         is_kept = is_kept and append.transaction is None
+        is_kept = is_kept and not self._dead_letters.is_forwarded(append.origin)
         names = self._dead_letters.names_of(leader.queue.subscription_id) if is_kept else None
         if names is not None and rules.dead_letter_exchange is not None:
             self._dead_letters.submit(

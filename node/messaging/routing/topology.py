@@ -66,9 +66,10 @@ class RoutingTopology:
         await self._router.ensure_cluster_version(features.ROUTING)
         return await self._access.fresh(deadline)
 
-    async def join(self) -> None:
-        """Returns when this node either has a lease or is cut off from the controller."""
-        await self._router.ensure_cluster_version(features.ROUTING)
+    async def join(self, version: int = features.ROUTING) -> None:
+        """Returns when this node either has a lease or is cut off from the controller. The caller
+        may need a later machine `version` than routing does."""
+        await self._router.ensure_cluster_version(version)
         await self._barrier.join()
 
     async def exchange(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange:

@@ -62,7 +62,9 @@ async def find_topic(topology: TopologyApi, call: KafkaCall, name: str) -> Topic
 
 async def visible_topics(topology: TopologyApi, call: KafkaCall) -> dict[str, Topic]:
     """Returns the topics that the caller may describe, by Kafka name."""
-    topics = await topology.all_topics(call.context)
+    found = await topology.all_topics(call.context)
+    # A consumer with a pattern would read the delayed messages early, and again when they are due.
+    topics = (topic for topic in found if not topology.is_holding_queue(topic))
     return {name: topic for topic in topics if (name := kafka_name(topic.name)) is not None}
 
 

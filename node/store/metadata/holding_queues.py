@@ -36,7 +36,7 @@ def held_for(catalog: TopicTables, name: str) -> str | None:
     if not name.endswith(HOLDING_SUFFIX):
         return None
     stored = catalog.object_by_name(QUEUE_KIND, name)
-    return None if stored is None else _held_for(name, stored.value)
+    return None if stored is None else topic_of(name, stored.value)
 
 
 def holding_topic(catalog: TopicTables, topic: str) -> Topic | None:
@@ -46,7 +46,8 @@ def holding_topic(catalog: TopicTables, topic: str) -> Topic | None:
 
 
 @lru_cache(maxsize=1_024)
-def _held_for(key: str, stored: bytes) -> str | None:
+def topic_of(key: str, stored: bytes) -> str | None:
+    """Works like `held_for`, given the name and the value of a queue's object."""
     try:
         definition = QueueDefinition.FromString(stored)
     except DecodeError:  # Only a restore can store an unchecked value.

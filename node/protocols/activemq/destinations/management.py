@@ -92,10 +92,7 @@ async def _schedules(parts: ClientParts) -> AsyncIterator[_Job]:
     api, request = parts.api.schedules, schedules_pb2.ListSchedulesRequest(with_records=True)
     async for page in parts.pages(api.list_schedules, request):
         for one in page.schedules:
-            topic = one.topic.partition("/")[2]
-            destination = Destination(
-                Kind.TOPIC, (unescape(topic) or topic).removesuffix(TOPIC_SUFFIX)
-            )
+            destination = _topic_named(one.topic)
             if one.queue:
                 destination = Destination(Kind.QUEUE, one.queue.removesuffix(DIRECT_SUFFIX))
             cancellation = schedules_pb2.CancelScheduleRequest(schedule_id=one.schedule_id)
@@ -111,6 +108,8 @@ async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIter
         if job_id is not None:
             request.header_value = job_id.encode(errors="surrogatepass")
         destination = Destination(Kind.QUEUE, queue.name.removesuffix(DIRECT_SUFFIX))
+        if (topic := parts.api.destinations.directory.held_for(queue)) is not None:
+            destination = _topic_named(topic)
         async for found in browse(parts, request):
             cancellation = admin_pb2.CancelRecordsRequest(
                 topic=queue.topic,
@@ -123,6 +122,11 @@ async def _delayed_messages(parts: ClientParts, job_id: str | None) -> AsyncIter
             yield _Job(
                 value.decode(errors="replace"), found.due_at_ms, destination, found.record, cancel
             )
+
+
+def _topic_named(full_name: str) -> Destination:
+    name = full_name.partition("/")[2]
+    return Destination(Kind.TOPIC, (unescape(name) or name).removesuffix(TOPIC_SUFFIX))
 
 
 async def _queues_with_delays(parts: ClientParts) -> AsyncIterator[NamedQueue]:

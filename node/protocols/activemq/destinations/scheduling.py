@@ -5,8 +5,12 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+from node.api.destinations.calls import SendTarget
 from node.api.records import ACTIVEMQ_PREFIX, TTL_MS_MAX
-from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.base.records.batches import batch_of
+from node.base.records.ingest import BatchRefused, ingest
+from node.base.rpc.errors import refused_of
+from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.records import (
     CRON,
@@ -36,17 +40,28 @@ def is_scheduled(message: Message) -> bool:
     return any(properties.get(name) is not None for name in (DELAY, PERIOD, CRON))
 
 
+def lacks_holding_queue(message: Message, copies: tuple[Copy, ...]) -> bool:
+    """Returns whether a scheduled message has a plain delay, and a topic has no queue for that."""
+    if all(copy.queue or copy.holding for copy in copies):
+        return False
+    try:
+        timing = _timing(message)
+    except DestinationError:  # `scheduled_copy` reports it.
+        return False
+    return _fits_record(timing) and timing.delay_ms > 0
+
+
 def scheduled_copy(message: Message, copy: Copy, place: int) -> Record | CreateScheduleRequest:
     """Returns the record to store now, or the schedule to create. Raises DestinationError.
 
-    A topic needs a schedule for a plain delay too: it goes to those who subscribe when it is due.
+    A topic's message goes to those who subscribe when it is due. It therefore waits in the topic's
+    holding queue, and needs a schedule if there is none.
     """
     timing = _timing(message)
     job_id = short_id(f"{message.message_id}/{place}" if place else message.message_id)
     message = replace(message, properties={**message.properties, JOB_ID: job_id})
     ttl_ms = message.expires_at_ms - message.timestamp_ms if message.timestamp_ms else 0
-    is_once = not (timing.cron or timing.repeat or timing.endless)
-    if is_once and timing.delay_ms <= TTL_MS_MAX and (copy.queue or not timing.delay_ms):
+    if _fits_record(timing) and (copy.queue or copy.holding or not timing.delay_ms):
         if ttl_ms > 0:  # The time to live begins when the message is due.
             message.timestamp_ms += timing.delay_ms
             message.expires_at_ms += timing.delay_ms
@@ -69,6 +84,20 @@ def scheduled_copy(message: Message, copy: Copy, place: int) -> Record | CreateS
     return request
 
 
+def delay_target(record: Record, copy: Copy) -> SendTarget:
+    """Returns where a record with a delay waits. Raises DestinationError if its topic would refuse
+    the record, since nobody could be told when it is due."""
+    if copy.holding is not None and (limits := copy.holding.limits) is not None:
+        due = Record()
+        due.CopyFrom(record)
+        due.ClearField("due")
+        try:
+            ingest(batch_of([due.SerializeToString()]), limits, has_producer=False)
+        except BatchRefused as failure:
+            raise error_of(refused_of(failure)) from None
+    return copy.holding or copy.target
+
+
 def integer_property(message: Message, name: str) -> int | None:
     """Accepts text too, which is all that STOMP has. Raises DestinationError."""
     value = message.properties.get(name)
@@ -79,6 +108,10 @@ def integer_property(message: Message, name: str) -> int | None:
     if isinstance(value, int) and not isinstance(value, bool):
         return value
     raise DestinationError(Problem.INVALID_MESSAGE, f"{name} must be an integer")
+
+
+def _fits_record(timing: ScheduleTiming) -> bool:
+    return not (timing.cron or timing.repeat or timing.endless) and timing.delay_ms <= TTL_MS_MAX
 
 
 def _timing(message: Message) -> ScheduleTiming:

@@ -14,7 +14,12 @@ from node.protocols.activemq.destinations.errors import DestinationError, error_
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
 from node.protocols.activemq.destinations.records import record_of, short_id
-from node.protocols.activemq.destinations.scheduling import is_scheduled, scheduled_copy
+from node.protocols.activemq.destinations.scheduling import (
+    delay_target,
+    is_scheduled,
+    lacks_holding_queue,
+    scheduled_copy,
+)
 from node.protocols.activemq.destinations.targets import Copy, SendTargets
 from node.protocols.activemq.destinations.transactions import Transaction
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
@@ -69,6 +74,8 @@ class Sender:
             copies = None
         if not copies or not all(publisher.may_send(one.target.route) for one in copies):
             return self._send_slowly(message, done, within, is_repeatable)
+        if message.properties and is_scheduled(message) and lacks_holding_queue(message, copies):
+            return self._send_slowly(message, done, within, is_repeatable)
         return self._accept(message, copies, done, within, is_repeatable)
 
     async def prepare(self, destination: Destination) -> tuple[Copy, ...]:
@@ -103,6 +110,10 @@ class Sender:
                 if not publisher.has_room:
                     await publisher.room()
             copies = await self.prepare(message.destination)
+            if is_scheduled(message) and lacks_holding_queue(message, copies):
+                with as_errors():
+                    await self._parts.patiently(partial(self._targets.open_holding_queues, copies))
+                copies = await self.prepare(message.destination)
         except DestinationError as error:
             _fail(error, done, within)
             return
@@ -223,10 +234,11 @@ def _encoded(
             continue
         if not copy.target.takes_priorities:  # Every message has one, even if its sender set none.
             record.priority = 0
-        if has_id := bool(dedup_id) and copy.target.takes_dedup_ids:
+        target = delay_target(record, copy) if is_later and record.delay_ms else copy.target
+        if has_id := bool(dedup_id) and target.takes_dedup_ids:
             # Two members may be stored in one topic, if another protocol has created it.
             record.dedup_id = short_id(f"{dedup_id}/{copy[0]}") if len(copies) > 1 else dedup_id
-        routed.append(RoutedMessage(copy.target.route, record.SerializeToString(), has_id))
+        routed.append(RoutedMessage(target.route, record.SerializeToString(), has_id))
     return routed, schedules
 
 

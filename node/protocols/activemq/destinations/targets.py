@@ -25,11 +25,13 @@ _CACHED_MAX = 10_000
 
 
 class Copy(NamedTuple):
-    """Names one queue or topic that receives a message. `queue` is empty for a topic."""
+    """Names one queue or topic that receives a message. `queue` is empty for a topic, whose
+    delayed messages go to `holding` if it has a holding queue."""
 
     destination: Destination
     target: SendTarget
     queue: str
+    holding: SendTarget | None = None
 
 
 async def require_visible(
@@ -97,6 +99,12 @@ class SendTargets:
             raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
         return copies
 
+    async def open_holding_queues(self, copies: Iterable[Copy], context: RequestContext) -> None:
+        """Follows the check of the caller's right to send these copies."""
+        for copy in copies:
+            if not copy.queue and copy.holding is None:
+                await self._api.open_holding_queue(copy.target, context)
+
     def _find(
         self,
         destination: Destination,
@@ -134,10 +142,10 @@ class SendTargets:
 
     def _copy(self, namespace: str, member: Destination, *, is_open: bool) -> Copy | None:
         if member.kind is Kind.TOPIC:
-            queue, target = "", self._api.topic_target(namespace, member.name, is_open=is_open)
-        else:
-            queue = self._queue_name(namespace, member)
-            target = self._api.queue_target(namespace, queue)
+            target = self._api.topic_target(namespace, member.name, is_open=is_open)
+            return target and Copy(member, target, "", self._api.holding_target(namespace, target))
+        queue = self._queue_name(namespace, member)
+        target = self._api.queue_target(namespace, queue)
         return None if target is None else Copy(member, target, queue)
 
     def _queue_name(self, namespace: str, member: Destination) -> str:
