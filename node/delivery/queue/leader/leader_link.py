@@ -27,6 +27,7 @@ from node.partition.queues.presence import SessionPresence
 from node.partition.queues.rows import Lease
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
+from node.v1 import wire_pb2 as wire
 
 FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
@@ -248,7 +249,7 @@ class LeaderLink:
             skipped = record_skipped(consumer.limits, partition, consumer.skipped.popleft())
             return pb.ConsumeLinkResponse(record_skipped=skipped)
         while consumer.unsent:
-            if (response := await attached.next_delivery(self._repair)) is not None:
+            if (response := await attached.next_response(self._repair)) is not None:
                 consumer.sent_at = asyncio.get_running_loop().time()
                 return response
         # The state counts the deliveries above, so it must follow them.
@@ -265,7 +266,12 @@ class AttachedPartition:
     consumer: AttachedConsumer
     _pauses_due: int = 0
 
-    async def next_delivery(self, repair: Repair) -> pb.ConsumeLinkResponse | None:
+    async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
+        """Works like `next_response`, for a pull."""
+        response = await self.next_response(repair)
+        return None if response is None else response.delivery
+
+    async def next_response(self, repair: Repair) -> pb.ConsumeLinkResponse | None:
         """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
         consumer = self.consumer
         lease_id = consumer.next_lease()
