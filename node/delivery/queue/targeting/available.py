@@ -5,7 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection
 
-from node.partition.offset_bits import first_bit
+from node.delivery.queue.targeting.equality_index import EqualityIndex
+from node.partition.offset_bits import first_bit, run_bits
 from node.partition.queues.rows import Waiting
 
 BLOCK_OFFSETS = 4_096
@@ -23,6 +24,8 @@ class AvailableRows:
         self.bits: dict[int, int] = {}  # by row; never 0
         self.end = 0  # Every record that was ever available lies below this offset.
         self.ends: dict[int, int] = {}  # the same by priority
+        self.equalities = EqualityIndex()
+        self.block_bits: dict[int, int] = {}  # results of `bits_in`, until the block gains records
         self._changed = changed
         self._blocks: dict[int, dict[int, None]] = {}  # row ids; no block is empty
         self._block_order: list[int] = []
@@ -62,6 +65,21 @@ class AvailableRows:
         block = self._block_order[at]
         return min(self.end, (block + 1) * BLOCK_OFFSETS), self._blocks[block]
 
+    def locate(self, offset: int) -> tuple[int, int]:
+        """Returns the block of an offset, and its place in that block."""
+        return divmod(offset, BLOCK_OFFSETS)
+
+    def bits_in(self, block: int) -> int:
+        """Returns the places of a block's records, and perhaps of some that have left since."""
+        if (bits := self.block_bits.get(block)) is None:
+            bits, first = 0, block * BLOCK_OFFSETS
+            for row_id in self._blocks[block]:
+                shift = self.rows[row_id].base_offset - first
+                bits |= self.bits[row_id] << shift if shift > 0 else self.bits[row_id] >> -shift
+            bits = self.block_bits[block] = bits & run_bits(0, BLOCK_OFFSETS)
+            self.equalities.prune(block, bits.bit_count())
+        return bits
+
     def _place(self, row_id: int, blocks: range) -> None:
         before = self._blocks_of.pop(row_id, range(0))
         if blocks:
@@ -71,9 +89,12 @@ class AvailableRows:
                 self._blocks[block] = {}
                 insort(self._block_order, block)
             self._blocks[block][row_id] = None
+            self.block_bits.pop(block, None)
         for block in before:
             if block not in blocks:
                 del self._blocks[block][row_id]
                 if not self._blocks[block]:
                     del self._blocks[block]
+                    self.block_bits.pop(block, None)
+                    self.equalities.forget(block)
                     del self._block_order[bisect_left(self._block_order, block)]

@@ -11,6 +11,7 @@ from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector, compile_selector
 from node.base.work.budget import BYTES_PER_US, WorkBudget
 from node.delivery.push.source import ConsumerOptions, PushReceiver
+from node.delivery.queue.targeting.equality_index import EqualityIndex, IndexedSelector
 from node.delivery.queue.targeting.groups import GROUPS_MAX
 from node.delivery.selectors import closes_group
 from node.messaging.queues.transient.backlog import (
@@ -20,6 +21,7 @@ from node.messaging.queues.transient.backlog import (
     SpilledRun,
 )
 from node.messaging.queues.transient.spill import SpillPage
+from node.partition.offset_bits import BLOCK_OFFSETS, first_bit
 from quorumq.v1.records_pb2 import Record
 
 _PARSE_US = 3
@@ -33,6 +35,7 @@ class _Consumer:
     receiver: PushReceiver
     selector: Selector | None
     takes_over: bool
+    indexed: IndexedSelector | None = None
     is_awake: bool = False
     unsettled: int = 0
     groups: int = 0
@@ -74,12 +77,15 @@ class TargetedConsumers:
         self._leaving: _Consumer | None = None  # It had taken over, and still holds messages.
         self._groups: OrderedDict[bytes, _Group] = OrderedDict()  # least recent first
         self._held: dict[HeldMessage, tuple[_Consumer, bytes | None]] = {}
+        self._equalities = EqualityIndex()  # by the places of the messages
         self._work = work
         ready.on_push = self._pushed
 
     def add(self, receiver: PushReceiver, options: ConsumerOptions) -> None:
         selector = compile_selector(options.selector) if options.selector else None
         self._consumers[receiver] = consumer = _Consumer(receiver, selector, options.takes_over)
+        if selector is not None:
+            consumer.indexed = IndexedSelector(selector, self._equalities, self._work)
         self._queue_up(consumer)
 
     def remove(self, receiver: PushReceiver) -> None:
@@ -212,9 +218,13 @@ class TargetedConsumers:
             entries = consumer.entries = self._ready.entries()
             consumer.runs = {one for _, one in entries if isinstance(one, SpilledRun)}
             self._work.spend(len(entries) // 16)
+        self._equalities.trim(len(self._ready))
+        block, excluded = None, 0
         while entries and not self.is_out_of_time:
             place, entry = entries[0]
             page = entry.page
+            if consumer.indexed is not None and block != place // BLOCK_OFFSETS:
+                excluded = consumer.indexed.excluded(block := place // BLOCK_OFFSETS)
             self._work.spend(1)
             if isinstance(entry, SpilledRun) and place < entry.place:
                 heapreplace(entries, (entry.place, entry))
@@ -222,15 +232,20 @@ class TargetedConsumers:
                 heappop(entries)
                 if isinstance(entry, SpilledRun):
                     consumer.runs.discard(entry)
+            elif excluded and (skipped := first_bit(~excluded >> place % BLOCK_OFFSETS)):
+                if isinstance(entry, HeldMessage):
+                    heappop(entries)
+                else:
+                    heapreplace(entries, (min(place + skipped, entry.place + entry.count), entry))
             elif (data := entry.content_at(place)) is None:
                 assert page is not None
                 self._load(page)
                 return None
             elif isinstance(entry, HeldMessage):
-                if self._accepts(consumer, record := self._parsed(data), entry.deliveries):
+                if self._accepts(consumer, record := self._parsed(data), place, entry.deliveries):
                     return entry, record
                 heappop(entries)
-            elif self._accepts(consumer, record := self._parsed(data), 0):
+            elif self._accepts(consumer, record := self._parsed(data), place, 0):
                 return self._ready.split(entry, place), record
             else:
                 heapreplace(entries, (place + 1, entry))
@@ -240,9 +255,10 @@ class TargetedConsumers:
         self._work.spend(_PARSE_US + len(data) // BYTES_PER_US)
         return Record.FromString(data)
 
-    def _accepts(self, consumer: _Consumer, record: Record, deliveries: int) -> bool:
-        if (selector := consumer.selector) is not None:
-            is_selected = selector.selects(values := selector_lookup(record, deliveries + 1))
+    def _accepts(self, consumer: _Consumer, record: Record, place: int, deliveries: int) -> bool:
+        if consumer.indexed is not None:
+            values = selector_lookup(record, deliveries + 1)
+            is_selected = consumer.indexed.selects(*divmod(place, BLOCK_OFFSETS), values)
             self._work.spend(values.spent_us)
             if not is_selected:
                 return False
