@@ -26,6 +26,7 @@ from node.api.backup.calls import BackupApi
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
+from node.api.policies import PolicyApi
 from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
@@ -68,6 +69,7 @@ class BrokerApi:
     stream_entries: StreamEntriesApi
     transactions: TransactionApi
     schedules: ScheduleApi
+    policies: PolicyApi
     wall_ms: Callable[[], int]
     # Adapters cannot reach these, because the services check no rights.
     read: InitVar[ReadService]

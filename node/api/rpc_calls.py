@@ -11,6 +11,7 @@ from node.api.broker import BrokerApi
 # The attribute of BrokerApi for each service. The messaging calls have names of their own.
 _API_OF_SERVICE = {
     "quorumq.v1.AdminService": "admin",
+    "quorumq.v1.PolicyService": "policies",
     "quorumq.v1.RoutingService": "routing",
     "quorumq.v1.ScheduleService": "schedules",
     "quorumq.v1.SecurityService": "security",

@@ -9,7 +9,7 @@ subscriptions.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from cluster import features
@@ -18,14 +18,18 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.subscription_use import IN_USE, SubscriptionUseProbe
 from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.group_records import active_group
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.policies.subjects import owning_queue
 from node.store.metadata.topics import commands as t
-from node.store.metadata.topics.model import IdleMark, Subscription, Topic
+from node.store.metadata.topics.model import IdleMark, Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms
 
 logger = logging.getLogger(__name__)
@@ -46,6 +50,7 @@ class _Clock:
     """Measures the idleness of one subscription, in the time that this node has run."""
 
     row: Subscription
+    period_ms: int = 0
     poll_at_ms: int = 0
     mark: IdleMark | None = None  # None until the first poll
     idle_from_ms: int = 0
@@ -61,13 +66,15 @@ class _TopicClocks:
     poll_at_ms: int = 0
     is_polling: bool = False
 
-    def follow(self, rows: Sequence[Subscription]) -> None:
+    def follow(
+        self, rows: Sequence[Subscription], period_of: Callable[[Subscription], int]
+    ) -> None:
         """Keeps the clocks of known subscriptions. New and altered ones are due at once."""
         known = {clock.row.number: clock for clock in self.clocks}
         self.rows, self.clocks = rows, [known.get(row.number) or _Clock(row) for row in rows]
         for clock, row in zip(self.clocks, rows, strict=True):
-            if clock.row is not row:
-                clock.row, clock.poll_at_ms = row, 0
+            if (period_ms := period_of(row)) != clock.period_ms or clock.row is not row:
+                clock.row, clock.period_ms, clock.poll_at_ms = row, period_ms, 0
         self.schedule()
 
     def schedule(self) -> None:
@@ -93,15 +100,16 @@ class IdleSubscriptions:
         tasks.start(self._watch(), name="idle subscriptions")
 
     async def _watch(self) -> None:
-        catalog, seen_changes = self._catalog, 0
+        catalog, seen_changes = self._catalog, tuple[int, ...]()
         expiring: dict[int, list[Subscription]] = {}  # by topic number
         led: dict[int, _TopicClocks] = {}
         async for elapsed_ms in every(_TICK_S):
             self._now_ms += elapsed_ms
-            if catalog.subscription_changes != seen_changes:
-                seen_changes, expiring = catalog.subscription_changes, {}
-                for row in catalog.subscriptions(with_hidden=True):
-                    if idle_expiry_ms(row.settings):
+            if (changes := self._changes()) != seen_changes:
+                seen_changes, expiring = changes, {}
+                subscriptions = list(catalog.subscriptions(with_hidden=True))
+                async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
+                    if self._period_ms(row):
                         expiring.setdefault(row.topic, []).append(row)
             known, led = led, {}
             for number, rows in expiring.items():
@@ -112,10 +120,21 @@ class IdleSubscriptions:
                 if clocks.is_polling:
                     continue
                 if clocks.rows is not rows:
-                    clocks.follow(rows)
+                    clocks.follow(rows, self._period_ms)
                 if clocks.poll_at_ms <= self._now_ms:
                     clocks.is_polling = True
                     self._tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
+
+    def _changes(self) -> tuple[int, ...]:
+        """A policy's expiry also depends on a queue's name and on its number of partitions."""
+        catalog = self._catalog
+        by_policy = catalog.version if policies_of(catalog).sets("idle_expiry_ms") else 0
+        return catalog.subscription_changes, by_policy
+
+    def _period_ms(self, row: Subscription) -> int:
+        if row.kind is SubscriptionKind.QUEUE and policies_of(self._catalog).sets("idle_expiry_ms"):
+            return settings_with_policies(self._catalog, row).idle_expiry_ms
+        return idle_expiry_ms(row.settings)
 
     async def _poll_due(self, topic: Topic, clocks: _TopicClocks) -> None:
         due = [clock for clock in clocks.clocks if clock.poll_at_ms <= self._now_ms]
@@ -168,7 +187,9 @@ class IdleSubscriptions:
 
     def _schedule(self, clock: _Clock, wall_ms: int) -> bool:
         """Sets the time of the next poll. Returns whether the subscription has expired."""
-        now_ms, period_ms = self._now_ms, idle_expiry_ms(clock.row.settings)
+        now_ms, period_ms = self._now_ms, self._period_ms(clock.row)
+        if not period_ms:  # Its policy was deleted during the poll.
+            return False
         if clock.spared_until_ms is None:
             clock.spared_until_ms = now_ms + min(period_ms, GRACE_MS)
         idle_ms = now_ms - clock.idle_from_ms
@@ -186,16 +207,22 @@ class IdleSubscriptions:
         if not mark.digest:
             return stored is not None
         is_enabled = self._catalog.counters.machine_version >= features.IDLE_MARKS
-        return is_enabled and mark != stored and idle_expiry_ms(row.settings) > GRACE_MS
+        return is_enabled and mark != stored and self._period_ms(row) > GRACE_MS
 
     async def _delete(self, topic: Topic, row: Subscription) -> None:
-        """Deletes it unless it was altered meanwhile. Each partition then drops its own state."""
+        """Deletes it unless it was altered meanwhile. Each partition then drops its own state.
 
-        def command() -> t.DeleteSubscription:
-            if self._catalog.subscription_by_id(row.subscription_id) != row:
+        A named queue takes the topic that was created for it along, unless others use that.
+        """
+        catalog = self._catalog
+
+        def command() -> t.DeleteSubscription | t.DeleteTopic:
+            if catalog.subscription_by_id(row.subscription_id) != row or not self._period_ms(row):
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "it was altered or deleted")
-            if active_group(self._catalog, topic, row):
+            if active_group(catalog, topic, row):
                 raise RequestRefused("OPERATION_CONFLICT", "its group has members again")
+            if catalog.subscriptions_of(topic.number) == [owning_queue(catalog, topic)]:
+                return t.DeleteTopic(topic_id=topic.topic_id)
             return t.DeleteSubscription(subscription_id=row.subscription_id)
 
         await self._access.command(command, c.Done, Deadline(_ASK_S))

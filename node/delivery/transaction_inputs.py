@@ -8,8 +8,8 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.queue.session.settlements import plan_settlements
 from node.partition.queues.turn import GiveUp, QueueAcks
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.subscription_settings import queue_settings
 from quorumq.v1 import messaging_pb2 as pb
 
 
@@ -33,7 +33,7 @@ def acks_by_partition(
     plan = plan_settlements(router, topic, subscription.subscription_id, settlements)
     if any(result.outcome for result in plan.results):
         raise RequestRefused("LEASE_LOST", "a range has more records than any lease")
-    failed_attempts_max = queue_settings(subscription.settings).failed_attempts_max
+    failed_attempts_max = settings_with_policies(router.catalog, subscription).failed_attempts_max
     found = {}
     for partition, (only_round,) in plan.rounds.items():
         request = only_round.request

@@ -17,7 +17,8 @@ from cluster.interfaces import CorruptRow
 from node.base.background.timing import every
 from node.partition.commands import Command
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.topics.topic_settings import TopicSettings, settings_of_number
+from node.store.metadata.policies.topics import maintained_settings
+from node.store.metadata.topics.topic_settings import TopicSettings
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
 
@@ -76,14 +77,14 @@ class LeaderMaintenance:
             if not local.store.is_trim_partial:
                 return
             await asyncio.sleep(_TRIM_PAUSE_S)
-            settings = settings_of_number(self._catalog, local.topic)
+            settings = maintained_settings(self._catalog, local.topic)
             if settings is None or not local.group.is_leader:
                 return
             self._trim(local, settings)
 
     def look_at(self, local: LocalReplica) -> None:
         """Proposes the commands that are due in one partition that this node leads."""
-        settings = settings_of_number(self._catalog, local.topic)
+        settings = maintained_settings(self._catalog, local.topic)
         if settings is None:
             return
         store = local.store

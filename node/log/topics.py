@@ -18,6 +18,9 @@ from node.log.partition_growth.driver import GrowthDriver
 from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess, full_limit
 from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.policies.matching import ResourceKind, Subject
+from node.store.metadata.policies.subjects import named_subject, topic_subject
+from node.store.metadata.policies.topics import policy_factor
 from node.store.metadata.public_rows import topic_config, topic_info
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.growth import grown
@@ -77,7 +80,7 @@ class AdminTopics:
                 )
         existed = topic.topic_id != created_id
         if existed:
-            _refuse_other_settings(topic, config)
+            _refuse_other_settings(topic, config, self._policy_factor(topic))
         if not request.validate_only:
             await self._await_leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
         return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
@@ -96,17 +99,22 @@ class AdminTopics:
             return "" if reply.already_existed else reply.topic_id
         return ""
 
-    def create_command(self, name: str, config: pb.TopicConfig) -> t.CreateTopic:
-        """Raises RequestRefused NOT_ENOUGH_NODES."""
+    def create_command(
+        self, name: str, config: pb.TopicConfig, queue: Subject | None = None
+    ) -> t.CreateTopic:
+        """`queue` is the one for which the topic is created. Raises NOT_ENOUGH_NODES."""
         partitions = config.partitions if config.HasField("partitions") else 1
-        factor = self._replication_factor(config)
+        subject = queue or named_subject(name, ResourceKind.TOPIC)
+        by_policy = policy_factor(self._access.catalog, subject)
+        factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
+        pending = 0 if by_policy else _pending_default(config, factor)
         rotation = self._access.catalog.numbers.next_topic
         assignment = assign_replicas(self._cluster, partitions, factor, rotation)
         return t.CreateTopic(
             name=name,
             partitions=partitions,
             replication_factor=factor,
-            settings=_settings(config, self._feature_level, _pending_default(config, factor)),
+            settings=_settings(config, self._feature_level, pending),
             assignment=assignment,
         )
 
@@ -139,6 +147,9 @@ class AdminTopics:
         if config.HasField("replication_factor"):
             return config.replication_factor
         return max(1, min(REPLICATION_FACTOR, self._access.catalog.active_machine_count()))
+
+    def _policy_factor(self, topic: Topic) -> int:
+        return policy_factor(self._access.catalog, topic_subject(self._access.catalog, topic))
 
     async def _await_leaders(self, topic: Topic, deadline: Deadline) -> None:
         """Returns when every partition has a leader, or at the deadline."""
@@ -219,6 +230,8 @@ class AdminTopics:
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
         is_chosen = "replication_factor" in named
+        if is_chosen and factor < (least := self._policy_factor(topic)):
+            _refuse_violations([("config.replication_factor", f"a policy requires {least}")])
         pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
         command = t.AlterTopic(
             topic_id=topic.topic_id,
@@ -290,7 +303,7 @@ def _refuse_violations(wrong: list[tuple[str, str]]) -> None:
         raise RequestRefused("BAD_CONFIG", f"{field}: {description}", violations=wrong)
 
 
-def _refuse_other_settings(topic: Topic, config: pb.TopicConfig) -> None:
+def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int) -> None:
     """Raises RequestRefused ALREADY_EXISTS unless the settings asked for are those that hold.
     A replication factor or feature level that is not given may be any: the default depends on the
     nodes that there were. Any number of partitions that the topic has had is accepted, so that
@@ -301,6 +314,8 @@ def _refuse_other_settings(topic: Topic, config: pb.TopicConfig) -> None:
     for name in ("replication_factor", "feature_level"):
         if not config.HasField(name):
             setattr(asked, name, getattr(there, name))
+    if asked.replication_factor < there.replication_factor <= by_policy:
+        asked.replication_factor = there.replication_factor  # The policy has raised it.
     refuse_others(f"topic {topic.name}", asked=asked, there=there)
 
 

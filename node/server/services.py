@@ -38,6 +38,7 @@ from node.api.backup.importer import BackupImporter
 from node.api.broker import BrokerApi
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
+from node.api.policies import PolicyApi
 from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
@@ -76,6 +77,8 @@ from node.log.read.service import ReadService
 from node.log.read.session import ReadContext
 from node.log.redis_streams.leader import RedisStreamLeader
 from node.log.redis_streams.service import RedisStreamService
+from node.messaging.policies.impact import ImpactEstimator
+from node.messaging.policies.service import PolicyService
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -359,6 +362,7 @@ class Services:
             stream_groups=StreamGroupApi(self._stream_groups, admission, admin, self._wall_ms),
             transactions=transactions,
             schedules=self._new_schedule_api(),
+            policies=self._new_policy_api(),
             callers=CallerApi(admission, self._logins),
             admission=admission,
             wall_ms=self._wall_ms,
@@ -385,6 +389,12 @@ class Services:
         )
         self._timer = ScheduleTimer(self._cluster, router, service, rounds, counters, self._tasks)
         return ScheduleApi(service, self._admission, self._usage)
+
+    def _new_policy_api(self) -> PolicyApi:
+        router, queues = self._router, self._queues
+        estimator = ImpactEstimator(router, queues, self._consuming.dispatchers.queue_leader)
+        service = PolicyService(router, self._objects, estimator, self._routing.barrier.spread)
+        return PolicyApi(service, queues, self._admission)
 
     def _new_connection_api(self) -> ConnectionApi:
         cluster, router, consumers = self._cluster, self._router, self._admin.consumers

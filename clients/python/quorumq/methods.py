@@ -6,6 +6,7 @@ from quorumq.channel import Kind, M, Method, N, method
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import connections_pb2 as connections
 from quorumq.v1 import messaging_pb2 as messaging
+from quorumq.v1 import policies_pb2 as policies
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1 import schedules_pb2 as schedules
@@ -18,7 +19,9 @@ _SECURITY = "/quorumq.v1.SecurityService/"
 _ROUTING = "/quorumq.v1.RoutingService/"
 _TRANSACTIONS = "/quorumq.v1.TransactionService/"
 _SCHEDULES = "/quorumq.v1.ScheduleService/"
+_POLICIES = "/quorumq.v1.PolicyService/"
 _SERVICE_OF_MODULE = {
+    policies.SetPolicyRequest.__module__: _POLICIES,
     schedules.ListSchedulesRequest.__module__: _SCHEDULES,
     transactions.TransactRequest.__module__: _TRANSACTIONS,
     security.WhoAmIRequest.__module__: _SECURITY,
@@ -199,3 +202,10 @@ ABORT_TRANSACTION = _once(
 CREATE_SCHEDULE = _repeatable(schedules.CreateScheduleRequest, schedules.CreateScheduleResponse)
 LIST_SCHEDULES = _repeatable(schedules.ListSchedulesRequest, schedules.ListSchedulesResponse)
 CANCEL_SCHEDULE = _repeatable(schedules.CancelScheduleRequest, schedules.CancelScheduleResponse)
+
+SET_POLICY = _repeatable(policies.SetPolicyRequest, policies.SetPolicyResponse)
+DELETE_POLICY = _repeatable(policies.DeletePolicyRequest, policies.DeletePolicyResponse)
+LIST_POLICIES = _repeatable(policies.ListPoliciesRequest, policies.ListPoliciesResponse)
+GET_EFFECTIVE_SETTINGS = _repeatable(
+    policies.GetEffectiveSettingsRequest, policies.GetEffectiveSettingsResponse
+)

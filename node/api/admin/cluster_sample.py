@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 from node.api.admin.dead_letter_census import DeadLetterCensus
 from node.base.work.runners import PacedItems, WorkPace
 from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.subscription_settings import queue_settings
+from node.store.metadata.topics.tables import TopicTables
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -56,7 +57,8 @@ async def merge_samples(
         merged.cost += (1 + topic.partitions) * (1 + len(rows))
         await pace.spend(_ITEM_US)
         for row in rows:
-            merged.subscriptions.append(_subscription(topic, row, parts.get(row.number, [])))
+            shares = parts.get(row.number, [])
+            merged.subscriptions.append(_subscription(router.catalog, topic, row, shares))
             await census.add_source(row, merged.subscriptions[-1])
             await pace.spend(_ITEM_US)
     for one in merged.topics:
@@ -118,7 +120,10 @@ def _topic(
 
 
 def _subscription(
-    topic: Topic, row: Subscription, parts: Sequence[tuple[int, own.SubscriptionShare]]
+    catalog: TopicTables,
+    topic: Topic,
+    row: Subscription,
+    parts: Sequence[tuple[int, own.SubscriptionShare]],
 ) -> pb.SubscriptionStatistics:
     merged = pb.SubscriptionStatistics(
         topic=topic.name,
@@ -135,7 +140,7 @@ def _subscription(
     if row.kind is SubscriptionKind.STREAM:
         merged.consumers = len({owner for _, part in parts for owner in part.owners})
         return merged
-    settings = queue_settings(row.settings)
+    settings = settings_with_policies(catalog, row)
     if settings.dead_letter_topic:
         merged.dead_letter_topic = full_name(settings.dead_letter_topic)
     if settings.delay_ms is not None and not (merged.consumers or merged.polled_partitions):

@@ -7,9 +7,9 @@ from collections import Counter
 from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
-from node.store.metadata.topics.subscription_settings import queue_settings
 from quorumq.v1 import admin_pb2 as pb
 
 
@@ -21,6 +21,7 @@ class DeadLetterCensus:
     """
 
     def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
         self._finder = TargetFinder(catalog)
         self._pace = WorkPace(BACKGROUND_PAUSE_S)
         self._named: set[str] = set()
@@ -32,7 +33,7 @@ class DeadLetterCensus:
     async def add_source(self, row: Subscription, figures: pb.SubscriptionStatistics) -> None:
         if row.kind is not SubscriptionKind.QUEUE:
             return
-        settings, targets = queue_settings(row.settings), self._finder.targets_of(row)
+        settings, targets = settings_with_policies(self._catalog, row), self._finder.targets_of(row)
         if settings.rules is None or settings.rules.dead_letter_exchange is None:
             self._named.update(targets)
             return

@@ -1,4 +1,4 @@
-"""Raises topics to their pending replication factor while this node leads the controller."""
+"""Raises topics to their pending replication factor, or to that of their policy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ from node.base.background.leading import while_leading
 from node.base.background.timing import SLOW_RETRY_S
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.subjects import topic_subject
+from node.store.metadata.policies.topics import policy_factor
 from node.store.metadata.topics.apply import may_raise_replication
 from node.store.metadata.topics.commands import RaiseReplication
 from node.store.metadata.topics.model import Topic
@@ -27,7 +31,8 @@ _PAUSE_S_PER_TOPIC = 0.000_2  # Checking a topic takes microseconds, so this bou
 
 
 class PendingReplication:
-    """Changes only the factor. The reconciler then adds the replicas, a few at a time."""
+    """Runs while this node leads the controller, and changes only the factor. The reconciler then
+    adds the replicas, a few at a time."""
 
     def __init__(self, cluster: Cluster, access: CatalogAccess, tasks: TaskGroup) -> None:
         self._access = access
@@ -50,22 +55,26 @@ class PendingReplication:
     async def raise_due(self, deadline: Deadline) -> None:
         """Raises every factor that the cluster allows. Any node may call it. Raises
         RequestRefused."""
-        while due := self._due():
+        while due := await self._due():
             await self._raise_some(due, deadline)
 
-    def _due(self) -> list[Topic]:
-        catalog = self._access.catalog
+    async def _due(self) -> list[tuple[Topic, int]]:
+        """Returns the topics with their new factors."""
+        catalog, due = self._access.catalog, list[tuple[Topic, int]]()
         if catalog.counters.machine_version < features.PENDING_REPLICATION:
-            return []
-        return [
-            topic
-            for topic in catalog.topics(with_internal=True)
-            if may_raise_replication(catalog, topic, pending_factor(topic))
-        ]
+            return due
+        has_policies = policies_of(catalog).sets("replication_factor")
+        async for topic in PacedItems(catalog.topics(with_internal=True), MATCHED_PER_TURN):
+            by_policy = policy_factor(catalog, topic_subject(catalog, topic)) if has_policies else 0
+            for factor in sorted((pending_factor(topic), by_policy), reverse=True):
+                if catalog.topic(topic.number) and may_raise_replication(catalog, topic, factor):
+                    due.append((topic, factor))
+                    break
+        return due
 
-    async def _raise_some(self, due: list[Topic], deadline: Deadline) -> None:
-        factor = pending_factor(due[0])
-        topics = [topic for topic in due if pending_factor(topic) == factor][:_TOPICS_PER_COMMAND]
+    async def _raise_some(self, due: list[tuple[Topic, int]], deadline: Deadline) -> None:
+        factor = due[0][1]
+        topics = [topic for topic, wanted in due if wanted == factor][:_TOPICS_PER_COMMAND]
         command = RaiseReplication(
             topic_ids=tuple(topic.topic_id for topic in topics),
             settings_versions=tuple(topic.settings_version for topic in topics),

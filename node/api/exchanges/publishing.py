@@ -43,8 +43,9 @@ from node.messaging.routing.router import (
 )
 from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.topology import no_exchange
+from node.store.metadata.policies.matching import policies_of
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
-from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.storage.disk_watch import DiskRoom
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 from quorumq.v1.records_pb2 import Record
@@ -230,12 +231,14 @@ class ExchangePublisher:
         if len(messages) != 1 or messages[0].route.extra_copies:
             return False
         route, data, _ = messages[0]
-        for target in route.targets:
-            if target.dead_letters_refused or route.delayed or Record.FromString(data).delay_ms:
-                return False
         catalog = self._core.catalog
+        for target in route.targets:
+            # Only the node of an exclusive queue knows whether a policy's overflow applies to it.
+            may_dead_letter = target.dead_letters_refused or policies_of(catalog).sets("overflow")
+            if may_dead_letter or route.delayed or Record.FromString(data).delay_ms:
+                return False
         return not any(
-            (rules := queue_settings(queue.settings).rules) is not None
+            (rules := settings_with_policies(catalog, queue).rules) is not None
             and rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
             for topic in filter(None, map(catalog.topic_by_id, route.topic_ids))
             for queue in catalog.queues_of(topic.number)

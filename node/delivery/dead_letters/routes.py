@@ -11,8 +11,8 @@ from node.delivery.dead_letters.storing import TargetPartition
 from node.delivery.dead_letters.targets import address_of, partition_of_key
 from node.partition.offset_bits import offsets_of
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Topic
-from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1.records_pb2 import Record
 
@@ -147,7 +147,7 @@ class RoutePlanner:
         if topic is None:
             return False
         row = self._catalog.subscription_by_name(topic.number, queue.subscription or "")
-        return row is not None and queue_settings(row.settings).delay_ms is not None
+        return bool(row and settings_with_policies(self._catalog, row).delay_ms is not None)
 
     def _add_topic(self, topic: Topic, addressee: str, bits: int, queue: ReceivingQueue) -> None:
         key = topic.topic_id, addressee

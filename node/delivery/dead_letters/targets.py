@@ -10,6 +10,8 @@ from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind
 from node.store.metadata.topics.model import (
     SLOTS_PER_PARTITION,
@@ -21,7 +23,6 @@ from node.store.metadata.topics.model import (
 )
 from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.slot_map import grown_slot_map
-from node.store.metadata.topics.subscription_settings import queue_settings
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.
 
@@ -76,7 +77,7 @@ class TargetFinder:
         source = self._catalog.topic(row.topic)
         if row.kind is not SubscriptionKind.QUEUE or source is None:
             return []
-        settings = queue_settings(row.settings)
+        settings = settings_with_policies(self._catalog, row)
         rules, namespace = settings.rules, namespace_of(source.name)
         if rules is None or rules.dead_letter_exchange is None:
             return [full_name(settings.dead_letter_topic)] if settings.dead_letter_topic else []
@@ -96,7 +97,7 @@ class TargetFinder:
                 found.append(address_of(catalog, namespace, key))
             if (exchange := catalog.exchange(namespace, name)) is None:
                 continue
-            following = [*(exchange.alternate or exchange.default_alternate)]
+            following = alternates_of(catalog, exchange)
             is_exact = key is not None and exchange.kind is ExchangeKind.DIRECT
             for binding in catalog.bindings_from(namespace, name).values():
                 if is_exact and binding.routing_key != key:

@@ -8,8 +8,9 @@ from dataclasses import replace
 from google.protobuf.message import DecodeError
 
 from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription
-from node.store.metadata.topics.subscription_settings import QueueSettings, queue_settings
+from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 
@@ -17,11 +18,11 @@ _SQS_ATTRIBUTES = "sqs"
 
 
 def settings_in_force(catalog: TopicTables, row: Subscription) -> QueueSettings:
-    """Suspends the attempt limit of an SQS queue while its dead-letter queue does not exist.
+    """Applies policies, and suspends the attempt limit of an SQS queue without dead-letter queue.
 
     SQS goes on delivering such messages. As dead letters they would pile up and stop the queue.
     """
-    settings = queue_settings(row.settings)
+    settings = settings_with_policies(catalog, row)
     target = settings.dead_letter_topic
     if not target or catalog.topic_by_name(target if "/" in target else f"default/{target}"):
         return settings

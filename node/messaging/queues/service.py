@@ -168,6 +168,13 @@ class NamedQueues:
         await self.add_refusals([*replicated, *exclusive], infos, call)
         return sorted(infos, key=lambda info: (info.namespace, info.name))
 
+    async def describe_exclusive(
+        self, namespace: str
+    ) -> Sequence[tuple[TransientTarget, pb.QueueInfo]]:
+        """Asks each node once about its exclusive queues in the namespace."""
+        targets = [t for t in self.transient.directory.all() if namespace_of(t.key) == namespace]
+        return list(zip(targets, await self._inspector.describe(targets), strict=True))
+
     async def add_refusals(
         self, queues: Sequence[QueueHandle], infos: Sequence[pb.QueueInfo], call: Call
     ) -> None:

@@ -29,6 +29,7 @@ from node.messaging.routing.matching import (
     TopicMatcher,
 )
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import (
     DEFAULT_EXCHANGE,
     ExchangeKind,
@@ -271,7 +272,7 @@ class ExchangeRouter:
                     yield _QUEUE_US
                 continue
             bindings = yield from self._matching(exchange, message)
-            following = [] if bindings else [*(exchange.alternate or exchange.default_alternate)]
+            following = [] if bindings else alternates_of(self._catalog, exchange)
             for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
                     following.append(binding.destination)

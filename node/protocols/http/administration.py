@@ -11,11 +11,19 @@ from node.api.broker import BrokerApi
 from node.api.rpc_calls import api_call
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.proto_json import AnyDescriptor, fill_message, to_json
-from quorumq.v1 import admin_pb2, routing_pb2, schedules_pb2, security_pb2, transactions_pb2
+from quorumq.v1 import (
+    admin_pb2,
+    policies_pb2,
+    routing_pb2,
+    schedules_pb2,
+    security_pb2,
+    transactions_pb2,
+)
 
 # A key is both a path segment and an attribute of BrokerApi.
 _SERVICES = {
     "admin": admin_pb2.DESCRIPTOR.services_by_name["AdminService"],
+    "policies": policies_pb2.DESCRIPTOR.services_by_name["PolicyService"],
     "routing": routing_pb2.DESCRIPTOR.services_by_name["RoutingService"],
     "schedules": schedules_pb2.DESCRIPTOR.services_by_name["ScheduleService"],
     "security": security_pb2.DESCRIPTOR.services_by_name["SecurityService"],

@@ -16,8 +16,8 @@ from node.server.observability.families import gauge
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.objects.group_summary import monitored_subscriptions
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import SubscriptionKind
-from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.replica.local import LocalReplica
 from node.store.replica.progress import consumers_of, progress_of
 
@@ -81,7 +81,7 @@ class SubscriptionSums:
             if names not in self._sums and len(self._sums) >= SUBSCRIPTIONS_SHOWN_MAX:
                 names = (OTHERS, OTHERS)
             elif row.kind is SubscriptionKind.QUEUE:
-                delay_ms = queue_settings(row.settings).delay_ms
+                delay_ms = settings_with_policies(self._catalog, row).delay_ms
                 if delay_ms is not None:
                     self._delay_s[names] = delay_ms / 1000
             known = self._sums.setdefault(names, [0] * len(_SUMS))

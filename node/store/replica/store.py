@@ -36,7 +36,7 @@ from node.partition.buckets import SUBSCRIPTION_BUCKETS
 from node.partition.cleanup.delayed_batches import BatchDue
 from node.partition.cleanup.due_trims import DueTrims
 from node.partition.cleanup.holes import Hole
-from node.partition.cleanup.retention import BatchPlace
+from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes
 from node.partition.commands import (
     EXPIRE_PRODUCERS_MAX,
     PRODUCERS_MAX,
@@ -532,6 +532,16 @@ class PartitionStore:
         row = self.index.find_by_time(time_ms)
         found = self.machine.next_offset if row is None else row.base_offset
         return min(self.machine.live_offset(found), self.machine.next_offset)
+
+    def first_offset_within(self, bytes_max: int) -> int:
+        """Returns the first offset that a size limit would keep. Raises CorruptRow."""
+        return first_offset_by_bytes(
+            self._locate_batch,
+            first_offset=self.machine.first_offset,
+            next_offset=self.machine.stable_offset,
+            stored_bytes_ever=self.machine.stored_bytes_ever,
+            bytes_max=bytes_max,
+        )
 
     def offset_after_entry(self, index: int) -> int:
         """Returns the first offset that a later entry has appended, or else the next offset."""

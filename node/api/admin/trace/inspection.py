@@ -27,8 +27,9 @@ from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Ro
 from node.partition.redis_groups.context import history_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.group_records import group_owner
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
-from node.store.metadata.topics.subscription_settings import QueueRules, queue_settings
+from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import produced_place
@@ -234,7 +235,7 @@ class Inspection:
     def _inspect_settled(
         self, inspected: own.Inspected, row: Subscription, queue: Queue, stored: _Stored
     ) -> None:
-        delivery, settings = inspected.delivery, queue_settings(row.settings)
+        delivery, settings = inspected.delivery, settings_with_policies(self._catalog, row)
         # A restore renumbers log entries and does not keep when a subscription was made or altered.
         topic = self._catalog.topic(self._local.topic)
         is_restored = topic is not None and bool(topic.restored_by)
@@ -271,7 +272,10 @@ class Inspection:
     async def _inspect_unsettled(
         self, delivery: pb.DeliveryTrace, subscription: Subscription, queue: Queue, stored: _Stored
     ) -> None:
-        settings, sessions = queue_settings(subscription.settings), dict(queue.sessions)
+        settings, sessions = (
+            settings_with_policies(self._catalog, subscription),
+            dict(queue.sessions),
+        )
         row_id, row = await _find_row(queue, self._offset)
         machine = self._local.store.machine
         if not row_id and not stored.addressee and is_excluded(settings, stored.record):

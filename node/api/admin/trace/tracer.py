@@ -13,8 +13,10 @@ from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.provenance import former_id, is_from
 from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import queue_settings
+from node.store.metadata.topics.tables import TopicTables
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -160,7 +162,7 @@ class Tracer:
         """Adds the dead letter of a finished record, and returns the position of any copy."""
         delivery, doubts = inspected.delivery, list[str]()
         link = topic.name, partition, delivery.offset, row.name
-        request = _link_request(topic, partition, row, delivery)
+        request = _link_request(self._catalog, topic, partition, row, delivery)
         # A copy is stored before its dead letter leaves, so this order cannot miss both.
         letter = own.LinkResponse()
         if link not in self._known_copies:
@@ -302,7 +304,7 @@ class Tracer:
     ) -> None:
         name = delivery.dead_letter.topic = _dead_letter_topic(row)
         target = self._catalog.topic_by_name(name)
-        rules = queue_settings(row.settings).rules
+        rules = settings_with_policies(self._catalog, row).rules
         if rules is not None and rules.dead_letter_exchange is not None:
             delivery.notes.append("It is on its way through the queue's dead-letter exchange.")
         elif not name:
@@ -335,9 +337,13 @@ class Tracer:
 
 
 def _link_request(
-    topic: Topic, partition: int, row: Subscription, delivery: pb.DeliveryTrace
+    catalog: TopicTables,
+    topic: Topic,
+    partition: int,
+    row: Subscription,
+    delivery: pb.DeliveryTrace,
 ) -> own.LinkRequest:
-    rules = queue_settings(row.settings).rules
+    rules = settings_with_policies(catalog, row).rules
     return own.LinkRequest(
         topic=topic.name,
         topic_id=topic.topic_id,

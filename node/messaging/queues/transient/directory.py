@@ -10,8 +10,11 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.policies.matching import Subject
+from node.store.metadata.policies.subjects import named_subject, queue_kind
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.transient_pb2 import TransientQueueDefinition
+from quorumq.v1.queues_pb2 import QueueConfig
 
 REPLY_PREFIX = "amq.rabbitmq.reply-to."
 TEMPORARY_SCHEMES = ("temp-queue://", "temp-topic://")  # of ActiveMQ's temporary destinations
@@ -47,6 +50,12 @@ class TransientTarget:
         """Returns whether it is a temporary destination. An AMQP client may choose such a name
         too, but has no claimant."""
         return bool(self.claimant) and self.name.startswith(TEMPORARY_SCHEMES)
+
+    def subject(self, declared: QueueConfig) -> Subject | None:
+        """Policies spare reply mailboxes, and ActiveMQ's temporary destinations and client ids."""
+        if self.is_mailbox or self.claimant:
+            return None
+        return named_subject(self.key, queue_kind(declared), self.name)
 
 
 def new_token() -> bytes:

@@ -14,6 +14,8 @@ QUEUE_KIND = "queue"
 NODE_KIND = "node"
 GROUP_KIND = "group"
 SCHEDULE_KIND = "schedule"
+POLICY_KIND = "policy"
+OPERATOR_POLICY_KIND = "operator-policy"
 
 _KIND = re.compile(r"[a-z0-9._-]{1,64}")
 

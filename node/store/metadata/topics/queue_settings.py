@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from google.protobuf.message import Message
+
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.store.metadata.topics.subscription_settings import (
@@ -14,10 +18,11 @@ from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
 _TEN_YEARS_MS = 315_360_000_000
-_TEXT_BYTES_MAX = 255
+TEXT_BYTES_MAX = 255
 _RANGES = {
     "message_ttl_ms": (0, _TEN_YEARS_MS),
     "idle_expiry_ms": (1, _TEN_YEARS_MS),
+    "ack_timeout_ms": (1, _TEN_YEARS_MS),
     "priority_max": (0, 255),
     "length_max": (0, 2**53 - 1),
     "length_bytes_max": (0, 2**53 - 1),
@@ -32,27 +37,34 @@ _NOT_IN_POLICY = (
     "message_groups",
     "selector",
 )
-_NOT_COMPARED = ("shows_delivery_count", "message_groups")
+_NOT_COMPARED = ("shows_delivery_count", "message_groups", "ack_timeout_ms")
 
 
 def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -> None:
     """Raises RequestRefused BAD_CONFIG, with a violation that names the field."""
-    for prefix, part in (("config", config), ("policy", policy or pb.QueueConfig())):
-        refuse_unknown_fields(part, prefix)
-        for field, value in part.ListFields():
-            name = f"{prefix}.{field.name}"
-            if prefix == "policy" and field.name in _NOT_IN_POLICY:
-                raise bad_config(name, "cannot be set by a policy")
-            if field.name == "selector":
-                check_selector_setting(value)
-            elif isinstance(value, str) and len(value.encode()) > _TEXT_BYTES_MAX:
-                raise bad_config(name, f"is longer than {_TEXT_BYTES_MAX} bytes")
-            if field.name in _RANGES:
-                least, most = _RANGES[field.name]
-                if not least <= value <= most:
-                    raise bad_config(name, f"{value} is not within {least} to {most}")
+    check_values(config, "config", {})
+    if policy is not None:
+        for field, _ in policy.ListFields():
+            if field.name in _NOT_IN_POLICY:
+                raise bad_config(f"policy.{field.name}", "cannot be set by a policy")
+        check_values(policy, "policy", {})
     if config.HasField("dead_letter_routing_key") and not config.HasField("dead_letter_exchange"):
         raise bad_config("config.dead_letter_routing_key", "needs a dead_letter_exchange")
+
+
+def check_values(settings: Message, prefix: str, ranges: Mapping[str, tuple[int, int]]) -> None:
+    """Checks the fields that have the names of QueueConfig, and those in `ranges`."""
+    refuse_unknown_fields(settings, prefix)
+    for field, value in settings.ListFields():
+        name = f"{prefix}.{field.name}"
+        if field.name == "selector":
+            check_selector_setting(value)
+        elif isinstance(value, str) and len(value.encode()) > TEXT_BYTES_MAX:
+            raise bad_config(name, f"is longer than {TEXT_BYTES_MAX} bytes")
+        if allowed := ranges.get(field.name) or _RANGES.get(field.name):
+            least, most = allowed
+            if not least <= value <= most:
+                raise bad_config(name, f"{value} is not within {least} to {most}")
 
 
 def refuse_lifetime(config: pb.QueueConfig, field: str) -> None:

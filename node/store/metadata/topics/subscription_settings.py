@@ -5,7 +5,7 @@ Unsupported settings are rejected by name, so that no client relies on one that 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 
 from node.base.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
@@ -24,9 +24,10 @@ from quorumq.v1.queues_pb2 import (
 
 REVOKE_TIMEOUT_MS = 10_000
 LEASED_RECORDS_MAX = 1_000_000  # the upper bound of the setting `leased_records_max`
-_LEASE_MS_MIN, _LEASE_MS_MAX = 1_000, 43_200_000
+LEASE_MS_MIN, _LEASE_MS_MAX = 1_000, 43_200_000
 _YEAR_MS = 31_536_000_000
 IDLE_EXPIRY_MS_MIN, IDLE_EXPIRY_MS_MAX = 5_000, _YEAR_MS
+RETRY_DELAY_MS_MAX = _YEAR_MS
 
 # The defaults that do not depend on other settings, by kind of subscription.
 _DEFAULTS: dict[int, dict[str, int]] = {
@@ -43,8 +44,8 @@ _MAXIMA = {
     "revoke_timeout_ms": 300_000,
     "lease_ms": _LEASE_MS_MAX,
     "failed_attempts_max": 10_000,
-    "retry_delay_ms": _YEAR_MS,
-    "retry_delay_ms_max": _YEAR_MS,
+    "retry_delay_ms": RETRY_DELAY_MS_MAX,
+    "retry_delay_ms_max": RETRY_DELAY_MS_MAX,
     "leased_records_max": LEASED_RECORDS_MAX,
     "idle_expiry_ms": IDLE_EXPIRY_MS_MAX,
     "lease_total_ms_max": _LEASE_MS_MAX,
@@ -70,7 +71,7 @@ DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
 
 @dataclass(frozen=True, slots=True)
 class QueueRules:
-    """Holds the settings of a declared queue that its leader enforces. None means no limit."""
+    """Holds the limits that a declaration or a policy gives to a queue. None means no limit."""
 
     auto_delete: bool = False
     priority_max: int = 0
@@ -128,7 +129,10 @@ class QueueSettings:
     lease_total_ms_max: int
     message_groups: bool
     selector: str
-    rules: QueueRules | None = None  # of a queue that DeclareQueue created
+    idle_expiry_ms: int = 0  # of the subscription, whose use is polled
+    rules: QueueRules | None = None
+    is_declared: bool = False  # DeclareQueue created it, so it has rules and a strict order.
+    ack_timeout_ms: int = 0
 
     @property
     def gives_up_expired(self) -> bool:
@@ -148,10 +152,11 @@ class QueueSettings:
         return min(self.retry_delay_ms << min(failed_attempts, 40), self.retry_delay_ms_max)
 
 
-_QUEUE_FIELDS = tuple(field.name for field in fields(QueueSettings) if field.name != "rules")
+_DERIVED_FIELDS = ("rules", "is_declared", "ack_timeout_ms")
+_QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
 _FIELDS = {
     pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
-    pb.SUBSCRIPTION_KIND_QUEUE: ("idle_expiry_ms", *_QUEUE_FIELDS, *DECLARED_FIELDS),
+    pb.SUBSCRIPTION_KIND_QUEUE: (*_QUEUE_FIELDS, *DECLARED_FIELDS),
 }
 
 
@@ -173,8 +178,8 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
         if field.name in _MAXIMA and not 0 <= value <= _MAXIMA[field.name]:
             raise bad_config(name, f"{value} is not within 0 to {_MAXIMA[field.name]}")
     for name in ("lease_ms", "lease_total_ms_max"):
-        if 0 < (value := getattr(config, name)) < _LEASE_MS_MIN:
-            raise bad_config(f"config.{name}", f"{value} is below {_LEASE_MS_MIN}")
+        if 0 < (value := getattr(config, name)) < LEASE_MS_MIN:
+            raise bad_config(f"config.{name}", f"{value} is below {LEASE_MS_MIN}")
     if config.accept_late_acks and config.ordered_by_key:
         raise bad_config("config.accept_late_acks", "cannot be combined with ordered_by_key")
     if 0 < config.idle_expiry_ms < IDLE_EXPIRY_MS_MIN:
@@ -250,7 +255,7 @@ def with_stored_filter(config: pb.SubscriptionConfig, current: bytes) -> pb.Subs
 
 def check_lease(field: str, lease_ms: int) -> None:
     """Raises RequestRefused if the duration of a timed lease is out of range."""
-    check_within(field, lease_ms, _LEASE_MS_MIN, _LEASE_MS_MAX)
+    check_within(field, lease_ms, LEASE_MS_MIN, _LEASE_MS_MAX)
 
 
 def _check_dead_letter_topic(name: str, topic: str) -> None:
@@ -291,8 +296,20 @@ def queue_settings(settings: bytes) -> QueueSettings:
     """Parses the stored settings of a queue subscription."""
     config = with_defaults(pb.SUBSCRIPTION_KIND_QUEUE, settings)
     values = {name: getattr(config, name) for name in _QUEUE_FIELDS}
-    rules = _rules_of(effective_config(config)) if config.HasField("declared") else None
-    return QueueSettings(**values, rules=rules)
+    if not config.HasField("declared"):
+        return QueueSettings(**values)
+    declared = effective_config(config)
+    settings = QueueSettings(**values, rules=_rules_of(declared), is_declared=True)
+    return with_ack_timeout(settings, declared.ack_timeout_ms)
+
+
+def with_ack_timeout(settings: QueueSettings, timeout_ms: int) -> QueueSettings:
+    """Also limits extensions, which would otherwise let a lease outlast the timeout."""
+    if not timeout_ms:
+        return settings
+    timeout_ms = max(LEASE_MS_MIN, timeout_ms)
+    total_ms = min(settings.lease_total_ms_max or timeout_ms, timeout_ms)
+    return replace(settings, ack_timeout_ms=timeout_ms, lease_total_ms_max=total_ms)
 
 
 def effective_config(config: pb.SubscriptionConfig) -> QueueConfig:

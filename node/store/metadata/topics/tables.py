@@ -7,7 +7,13 @@ from collections.abc import Iterable, Mapping
 from cluster.controller.model import number_of
 from cluster.controller.table import Table
 from cluster.controller.tables import Tables
-from node.store.metadata.objects.model import ObjectCounters, StoredObject
+from node.store.metadata.objects.model import (
+    OPERATOR_POLICY_KIND,
+    POLICY_KIND,
+    QUEUE_KIND,
+    ObjectCounters,
+    StoredObject,
+)
 from node.store.metadata.topics.model import (
     DELETED_TOPICS_MAX,
     TRANSACTIONS_TOPIC,
@@ -26,12 +32,13 @@ class TopicTables(Tables):
     """Adds the broker's tables to those of the cluster. Topics are the owners of Raft groups."""
 
     # These rise with every change of such a row. They differ between nodes, and serve caches.
-    subscription_changes = object_changes = 0
+    subscription_changes = object_changes = policy_changes = 0
 
     def _clear(self) -> None:
         super()._clear()
         self.subscription_changes += 1
         self.object_changes += 1
+        self._forget_policies()
         self._numbers = self._add(Table("numbers", TopicCounters, lambda _: 0, block_rows=1))
         self._topics = self._add(Table("topics", Topic, lambda row: row.number, block_rows=16))
         self._deleted_topics = self._add(
@@ -53,6 +60,7 @@ class TopicTables(Tables):
         self._topic_by_id = self._topics.unique(lambda row: row.topic_id)
         self._topics_by_namespace = self._topics.grouped(lambda row: namespace_of(row.name))
         self._topics_by_growing = self._topics.grouped(lambda row: row.pending_partitions > 0)
+        self._topics.follow(self._topic_changed)
         self._deleted_by_id = self._deleted_topics.unique(lambda row: row.topic_id)
         self._subscription_by_id = self._subscriptions.unique(lambda row: row.subscription_id)
         self._subscription_by_name = self._subscriptions.unique(lambda row: (row.topic, row.name))
@@ -66,6 +74,9 @@ class TopicTables(Tables):
         marks = Table("idle_marks", IdleMark, lambda row: row.subscription, block_rows=256)
         self.idle_marks: Mapping[int, IdleMark] = self._add(marks).rows  # by subscription number
         self._producer_by_name = self._producers.unique(lambda row: row.name)
+        self._add_objects()
+
+    def _add_objects(self) -> None:
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
         objects = self._add(Table("objects", StoredObject, lambda row: row.number, block_rows=16))
         # By kind and name. This includes the objects of hidden topics.
@@ -74,17 +85,37 @@ class TopicTables(Tables):
         )
         self._objects_by_kind = objects.grouped(lambda row: row.kind)
         self._objects_by_topic = objects.grouped(lambda row: row.topic_id)
+        self._objects_by_subscription = objects.grouped(lambda row: row.subscription_id)
         self.object_bytes = 0
         objects.follow(self._object_changed)
+
+    def _forget_policies(self) -> None:
+        """Readers keep the decoded policies here, and their results by topic or subscription id."""
+        self.policy_changes += 1
+        self.policy_set: object = None
+        self.policy_results: dict[str, object] = {}
+
+    def _topic_changed(self, old: Topic | None, _new: Topic | None) -> None:
+        if old is not None:
+            self.policy_results.pop(old.topic_id, None)
+            for row in self._subscriptions_by_topic.get(old.number, {}).values():
+                self.policy_results.pop(row.subscription_id, None)
 
     def _subscription_changed(self, old: Subscription | None, new: Subscription | None) -> None:
         self.subscription_changes += 1
         for row in filter(None, (old, new)):
             self._sorted_subscriptions.pop(row.topic, None)
+            self.policy_results.pop(row.subscription_id, None)
 
     def _object_changed(self, old: StoredObject | None, new: StoredObject | None) -> None:
         self.object_bytes += len(new.value if new else b"") - len(old.value if old else b"")
         self.object_changes += 1
+        for row in filter(None, (old, new)):
+            if row.kind in (POLICY_KIND, OPERATOR_POLICY_KIND):
+                self._forget_policies()
+            elif row.kind == QUEUE_KIND:
+                self.policy_results.pop(row.topic_id, None)
+                self.policy_results.pop(row.subscription_id, None)
 
     @property
     def numbers(self) -> TopicCounters:
@@ -205,6 +236,11 @@ class TopicTables(Tables):
         """Returns the objects of a topic and of its subscriptions, by number."""
         rows = self._objects_by_topic.get(topic_id, {})
         return [rows[number] for number in sorted(rows)]
+
+    def queue_object_of(self, subscription_id: str) -> StoredObject | None:
+        """Returns the oldest object that makes a subscription a named queue."""
+        rows = self._objects_by_subscription.get(subscription_id, {})
+        return next((rows[n] for n in sorted(rows) if rows[n].kind == QUEUE_KIND), None)
 
     def _is_visible(self, row: StoredObject) -> bool:
         return not (row.topic_id and self._topic_by_id[row.topic_id].is_hidden)

@@ -1,0 +1,171 @@
+"""Defines the calls of PolicyService, which protocol adapters use as well."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from node.api.access.admission import Admission
+from node.api.access.exchange_rights import exchange_right
+from node.api.access.queue_rights import queue_right, require_on_queue
+from node.api.access.rules import AUTHENTICATED
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.paging import page
+from node.messaging.policies.service import PolicyService
+from node.messaging.queues.service import NamedQueues
+from node.messaging.queues.transient.queue import ExclusiveQueue
+from node.messaging.routing.topology import no_exchange
+from node.store.metadata.partition_router import full_name, require_topic
+from node.store.metadata.policies.matching import Matched, PolicySet
+from node.store.metadata.policies.precedence import Settings
+from node.store.metadata.policies.queues import exclusive_values, subscription_values
+from node.store.metadata.policies.subjects import queue_subject, topic_subject
+from node.store.metadata.policies.topics import exchange_subject, exchange_values, topic_values
+from node.store.metadata.topics.model import SubscriptionKind, namespace_of
+from quorumq.v1 import policies_pb2 as pb
+
+__all__ = ["PolicyApi"]
+
+
+class PolicyApi:
+    """Offers each RPC of policies.proto as `await api.policies.rpc_name(request, context)`.
+
+    An empty namespace stands for the caller's.
+    """
+
+    def __init__(self, service: PolicyService, queues: NamedQueues, admission: Admission) -> None:
+        self._service = service
+        self._queues = queues
+        self._catalog = admission.catalog
+        self.set_policy = admission.change("SetPolicy", self._set, _change_rule)
+        self.delete_policy = admission.change("DeletePolicy", self._delete, _change_rule)
+        self.list_policies = admission.query("ListPolicies", self._list, AUTHENTICATED)
+        self.get_effective_settings = admission.query(
+            "GetEffectiveSettings", self._effective, self._effective_rule
+        )
+
+    async def _set(
+        self, request: pb.SetPolicyRequest, context: RequestContext
+    ) -> pb.SetPolicyResponse:
+        request.policy.namespace = context.resolve_namespace(request.policy.namespace)
+        return await self._service.set(request, Deadline.of(context))
+
+    async def _delete(
+        self, request: pb.DeletePolicyRequest, context: RequestContext
+    ) -> pb.DeletePolicyResponse:
+        request.namespace = context.resolve_namespace(request.namespace)
+        return await self._service.delete(request, Deadline.of(context))
+
+    async def _list(
+        self, request: pb.ListPoliciesRequest, context: RequestContext
+    ) -> pb.ListPoliciesResponse:
+        namespace = None if request.all_namespaces else context.resolve_namespace(request.namespace)
+        visible = [
+            policy
+            for policy in (await self._service.current(Deadline.of(context))).policies
+            if namespace in (None, policy.namespace)
+            and context.has(Permission(Action.DESCRIBE, f"{policy.namespace}/*"))
+        ]
+        chosen, token = page(
+            sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
+        )
+        return pb.ListPoliciesResponse(policies=chosen, next_page_token=token)
+
+    def _effective_rule(
+        self, request: pb.GetEffectiveSettingsRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        namespace = _namespace(request, context)
+        if request.HasField("queue"):
+            key = context.queue_key(request.queue, namespace)
+            yield queue_right(Action.DESCRIBE, key, self._queues.known(key), context)
+        elif request.HasField("exchange"):
+            yield exchange_right(Action.DESCRIBE, namespace, request.exchange)
+        else:
+            topic = _topic_name(request, namespace)
+            yield Permission(Action.DESCRIBE, topic, request.subscription or None)
+
+    async def _effective(
+        self, request: pb.GetEffectiveSettingsRequest, context: RequestContext
+    ) -> pb.GetEffectiveSettingsResponse:
+        namespace = _namespace(request, context)
+        policies = await self._service.current(Deadline.of(context))
+        if request.HasField("queue"):
+            return await self._of_queue(
+                context.queue_key(request.queue, namespace), policies, context
+            )
+        if not request.HasField("exchange"):
+            return self._of_topic(_topic_name(request, namespace), request.subscription, policies)
+        if (exchange := self._catalog.exchange(namespace, request.exchange)) is None:
+            raise no_exchange(namespace, request.exchange)
+        matched = policies.matching(exchange_subject(exchange))
+        return _response(exchange_values(exchange, matched), matched)
+
+    async def _of_queue(
+        self, key: str, policies: PolicySet, context: RequestContext
+    ) -> pb.GetEffectiveSettingsResponse:
+        if (queue := await self._queues.inspect(key, context)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {key}")
+        require_on_queue(Action.DESCRIBE, context, queue)
+        if not isinstance(queue, ExclusiveQueue):
+            return self._of_topic(queue.resource, queue.subscription, policies)
+        info = await queue.describe(context, renew=False)
+        if info is None or not info.HasField("config"):
+            raise RequestRefused("NO_LEADER", f"the node that holds queue {key} does not answer")
+        matched = policies.matching(queue.target.subject(info.config))
+        return _response(exclusive_values(info.config, matched), matched)
+
+    def _of_topic(
+        self, name: str, subscription: str, policies: PolicySet
+    ) -> pb.GetEffectiveSettingsResponse:
+        """A queue's settings include those of the topic that stores its messages."""
+        catalog = self._catalog
+        topic = require_topic(catalog, name, None)
+        matched = policies.matching(subject := topic_subject(catalog, topic))
+        settings = topic_values(topic, subject, matched)
+        if subscription:
+            row = catalog.subscription_by_name(topic.number, subscription)
+            if row is None or row.kind is not SubscriptionKind.QUEUE:
+                text = f"topic {name} has no queue subscription {subscription[:200]}"
+                raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+            matched = policies.matching(queue_subject(catalog, row))
+            settings |= subscription_values(row, matched)
+        return _response(settings, matched)
+
+
+def _change_rule(
+    request: pb.SetPolicyRequest | pb.DeletePolicyRequest, context: RequestContext
+) -> Iterator[Permission]:
+    """A pattern can match any name, so a right on a part of the namespace does not suffice."""
+    named = request.policy if isinstance(request, pb.SetPolicyRequest) else request
+    namespace = context.resolve_namespace(named.namespace)
+    yield Permission(Action.ADMIN, None if named.is_operator else f"{namespace}/*")
+
+
+def _namespace(request: pb.GetEffectiveSettingsRequest, context: RequestContext) -> str:
+    if request.WhichOneof("resource") is None:
+        raise bad_request("queue", "or topic or exchange is required")
+    if request.subscription and not request.topic:
+        raise bad_request("subscription", "needs a topic")
+    named = namespace_of(request.topic) if "/" in request.topic else ""
+    if named and request.namespace not in ("", named):
+        raise bad_request("topic", f"is not in namespace {request.namespace[:200]}")
+    return context.resolve_namespace(request.namespace or named)
+
+
+def _topic_name(request: pb.GetEffectiveSettingsRequest, namespace: str) -> str:
+    return full_name(request.topic if "/" in request.topic else f"{namespace}/{request.topic}")
+
+
+def _place(policy: pb.Policy) -> str:
+    return f"{policy.namespace}\0{policy.name}\0{int(policy.is_operator)}"
+
+
+def _response(settings: Settings, matched: Matched) -> pb.GetEffectiveSettingsResponse:
+    return pb.GetEffectiveSettingsResponse(
+        settings=pb.PolicySettings(**{name: one.value for name, one in settings.items()}),
+        sources={name: one.source for name, one in settings.items()},
+        policy_name=matched.policy.name if matched.policy else "",
+        operator_policy_name=matched.operator.name if matched.operator else "",
+    )

@@ -1,0 +1,1 @@
+"""Changes policies, and estimates beforehand what a change would delete."""

@@ -1,0 +1,240 @@
+"""Estimates what a change of policies would do to the resources of a namespace."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
+from node.base.work.runners import PacedItems
+from node.delivery.queue.leader.leader_link import FindQueue
+from node.messaging.policies.losses import exclusive_losses, queue_losses, topic_losses
+from node.messaging.queues.service import NamedQueues
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
+from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTION_FIELDS, Settings
+from node.store.metadata.policies.queues import exclusive_values, subscription_values
+from node.store.metadata.policies.subjects import queue_subject, topic_subject
+from node.store.metadata.policies.topics import exchange_subject, exchange_values, topic_values
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, PREDECLARED
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.subscription_settings import QueueRules, queue_settings
+from node.store.replica.local import LocalReplica
+from node.v1.policies_pb2 import PartitionImpactRequest
+from quorumq.v1 import policies_pb2 as pb
+
+RESOURCES_MAX = 100
+_WARNINGS_MAX = 10
+_LENGTHS = ("length_max", "length_bytes_max")
+_SUMS = ("deleted_messages", "deleted_bytes", "dead_lettered_messages")
+
+
+@dataclass(slots=True)
+class _Estimate:
+    """Collects the results for one change, and the questions for the leaders of partitions."""
+
+    namespace: str
+    before: PolicySet
+    after: PolicySet
+    impact: pb.PolicyImpact = field(default_factory=pb.PolicyImpact)
+    resources: list[pb.ResourceImpact] = field(default_factory=list)
+    questions: list[tuple[pb.ResourceImpact, int, PartitionImpactRequest]] = field(
+        default_factory=list
+    )
+    targets: dict[tuple[str, str], None] = field(default_factory=dict)  # of dead letters
+
+    def ask(self, resource: pb.ResourceImpact, topic: Topic, asked: PartitionImpactRequest) -> None:
+        if asked.limits.ByteSize() or asked.drops_dead_letters:
+            self.resources.append(resource)
+            self.questions += ((resource, group_id, asked) for group_id in topic.group_ids)
+
+    def queue_change(self, old: Settings, new: Settings) -> PartitionImpactRequest | None:
+        """Counts a queue, and returns what is stricter afterwards, unless nothing changes."""
+        if (before := _values(old)) == (after := _values(new)):
+            return None
+        self.impact.changed_queues += 1
+        exchange, key = target = tuple(map(after.get, DEAD_LETTER_FIELDS))
+        if exchange is not None and target != tuple(map(before.get, DEAD_LETTER_FIELDS)):
+            self.targets[exchange, key or ""] = None
+        limits = _lowered(before, after, ("message_ttl_ms", "idle_expiry_ms"))
+        if not _rejects(after):
+            limits |= _lowered({} if _rejects(before) else before, after, _LENGTHS)
+        return PartitionImpactRequest(
+            limits=pb.PolicySettings(**limits),
+            keeps_expired=exchange is not None,
+            keeps_excess=exchange is not None,
+            drops_dead_letters=exchange is None and "dead_letter_exchange" in before,
+        )
+
+
+class ImpactEstimator:
+    """Asks only the leaders of those resources whose limits become stricter."""
+
+    def __init__(self, router: PartitionRouter, queues: NamedQueues, find_queue: FindQueue) -> None:
+        self._router = router
+        self._catalog = router.catalog
+        self._queues = queues
+        self._find_queue = find_queue
+        self._losses = router.offer("policy.impact", self._losses_here)
+
+    async def estimate(
+        self, namespace: str, before: PolicySet, after: PolicySet, deadline: Deadline
+    ) -> pb.PolicyImpact:
+        estimate = _Estimate(namespace, before, after)
+        topics = sorted(self._catalog.topics_in(namespace), key=lambda topic: topic.name)
+        async for topic in PacedItems(topics, MATCHED_PER_TURN):
+            if not topic.is_hidden:
+                self._add_topic(estimate, topic)
+                async for row in PacedItems(
+                    self._catalog.queues_of(topic.number), MATCHED_PER_TURN
+                ):
+                    self._add_queue(estimate, topic, row)
+        await self._add_exchanges(estimate)
+        await self._add_exclusive_queues(estimate)
+        await self._ask_leaders(estimate, deadline)
+        return self._concluded(estimate)
+
+    def _add_topic(self, estimate: _Estimate, topic: Topic) -> None:
+        subject = topic_subject(self._catalog, topic)
+        before, after = (
+            _values(topic_values(topic, subject, policies.matching(subject)))
+            for policies in (estimate.before, estimate.after)
+        )
+        estimate.impact.changed_topics += before != after
+        limited = ({name: value for name, value in one.items() if value} for one in (before, after))
+        limits = pb.PolicySettings(**_lowered(next(limited), next(limited), RETENTION_FIELDS))
+        resource = pb.ResourceImpact(topic=topic.name)
+        estimate.ask(resource, topic, PartitionImpactRequest(limits=limits))
+
+    def _add_queue(self, estimate: _Estimate, topic: Topic, row: Subscription) -> None:
+        subject = queue_subject(self._catalog, row)
+        old, new = estimate.before.matching(subject), estimate.after.matching(subject)
+        if subject is None or old == new:
+            return
+        asked = estimate.queue_change(subscription_values(row, old), subscription_values(row, new))
+        if asked is not None:
+            own = queue_settings(row.settings)
+            asked.subscription_id = row.subscription_id
+            asked.keeps_expired |= own.dead_letter_expired
+            asked.keeps_excess |= bool(own.dead_letter_topic)
+            name = self._queues.declarations.directory.name_of(topic.name, row.name)
+            resource = pb.ResourceImpact(queue=name, topic=topic.name, subscription=row.name)
+            resource.expires = asked.limits.HasField("idle_expiry_ms")
+            estimate.ask(resource, topic, asked)
+
+    async def _add_exchanges(self, estimate: _Estimate) -> None:
+        catalog, namespace = self._catalog, estimate.namespace
+        names = [row.name for row in catalog.exchanges.values() if row.namespace == namespace]
+        async for name in PacedItems((*PREDECLARED, *names), MATCHED_PER_TURN):
+            if (exchange := catalog.exchange(namespace, name)) is not None:
+                subject = exchange_subject(exchange)
+                before, after = (
+                    _values(exchange_values(exchange, policies.matching(subject)))
+                    for policies in (estimate.before, estimate.after)
+                )
+                estimate.impact.changed_exchanges += before != after
+
+    async def _add_exclusive_queues(self, estimate: _Estimate) -> None:
+        described = await self._queues.describe_exclusive(estimate.namespace)
+        async for target, info in PacedItems(described, MATCHED_PER_TURN):
+            subject = target.subject(info.config)
+            old, new = (
+                exclusive_values(info.config, policies.matching(subject))
+                for policies in (estimate.before, estimate.after)
+            )
+            if (asked := estimate.queue_change(old, new)) and asked.limits.ByteSize():
+                estimate.resources.append(exclusive_losses(info, asked))
+
+    async def _ask_leaders(self, estimate: _Estimate, deadline: Deadline) -> None:
+        questions, router = estimate.questions, self._router
+        answers = await ask_all(
+            questions,
+            lambda one: router.ask(one[1], self._losses, one[2], deadline),
+            comes_last=lambda one: router.is_leaderless(one[1]),
+        )
+        async for (resource, group_id, _), answer in PacedItems(
+            zip(questions, answers, strict=True), 1_000
+        ):
+            if isinstance(answer, RequestRefused):
+                is_gone = router.is_deleted(group_id) or answer.reason == "SUBSCRIPTION_NOT_FOUND"
+                resource.is_incomplete |= not is_gone
+                resource.expires = False
+                continue
+            resource.expires &= answer.expires
+            resource.settings[:] = sorted({*resource.settings, *answer.settings})
+            for name in _SUMS:
+                setattr(resource, name, getattr(resource, name) + getattr(answer, name))
+
+    async def _losses_here(
+        self, local: LocalReplica, request: PartitionImpactRequest
+    ) -> pb.ResourceImpact:
+        await local.group.read_index()
+        if not request.subscription_id:
+            return topic_losses(self._catalog, local, request.limits)
+        return queue_losses(*self._find_queue(local.group_id, request.subscription_id), request)
+
+    def _concluded(self, estimate: _Estimate) -> pb.PolicyImpact:
+        impact, affected = estimate.impact, []
+        for resource in estimate.resources:
+            if not resource.expires and "idle_expiry_ms" in resource.settings:
+                resource.settings.remove("idle_expiry_ms")
+            if resource.settings or resource.is_incomplete:
+                affected.append(resource)
+        for name in _SUMS:
+            setattr(impact, name, sum(getattr(one, name) for one in affected))
+        impact.expiring_queues = sum(one.expires for one in affected)
+        impact.incomplete_resources = sum(one.is_incomplete for one in affected)
+        impact.may_delete_data = bool(
+            impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources
+        )
+        affected.sort(key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
+        impact.resources.extend(affected[:RESOURCES_MAX])
+        missing = (self._missing(estimate.namespace, *target) for target in estimate.targets)
+        impact.warnings.extend(
+            f"the dead-letter {one} does not exist, so dead letters would be discarded"
+            for one in list(dict.fromkeys(filter(None, missing)))[:_WARNINGS_MAX]
+        )
+        # A message that is dead-lettered to nowhere is lost all the same.
+        impact.may_delete_data |= bool(impact.warnings and impact.dead_lettered_messages)
+        return impact
+
+    def _missing(self, namespace: str, exchange: str, key: str) -> str:
+        if exchange != DEFAULT_EXCHANGE:
+            return "" if self._catalog.exchange(namespace, exchange) else f"exchange {exchange!r}"
+        is_there = not key or self._queues.known(f"{namespace}/{escape(key)}") is not None
+        return "" if is_there else f"queue {key!r}"
+
+
+def summary_of(impact: pb.PolicyImpact) -> str:
+    """Completes the sentence "this change ..." for an impact that may delete data."""
+    parts = []
+    if impact.deleted_messages:
+        size = f"about {impact.deleted_bytes} bytes"
+        parts.append(f"would delete {impact.deleted_messages} messages ({size})")
+    if impact.expiring_queues:
+        parts.append(f"would let {impact.expiring_queues} unused queues expire")
+    if impact.warnings and impact.dead_lettered_messages:
+        parts.append(
+            f"would dead-letter {impact.dead_lettered_messages} messages to a missing target"
+        )
+    if impact.incomplete_resources:
+        parts.append(f"affects {impact.incomplete_resources} queues or topics that do not answer")
+    return ", and ".join(parts)
+
+
+def _values(settings: Settings) -> dict[str, Any]:
+    return {name: one.value for name, one in settings.items()}
+
+
+def _rejects(values: dict[str, Any]) -> bool:
+    return QueueRules(overflow=values.get("overflow", 0), length_max=0).rejects_overflow
+
+
+def _lowered(
+    before: dict[str, Any], after: dict[str, Any], names: tuple[str, ...]
+) -> dict[str, Any]:
+    return {name: after[name] for name in names if after.get(name, inf) < before.get(name, inf)}

@@ -1,0 +1,132 @@
+"""Stores, deletes and lists policies."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from cluster import features
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.policies.impact import ImpactEstimator, summary_of
+from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX, POLICIES_MAX, check_policy
+from node.store.metadata.policies.matching import PolicySet, policies_of
+from node.store.metadata.topics.names import escape
+from quorumq.v1 import policies_pb2 as pb
+
+
+class PolicyService:
+    """Takes requests whose namespaces are filled in. Its methods raise RequestRefused.
+
+    `spread` returns when all nodes route by this node's version of the catalog.
+    """
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        objects: ObjectStore,
+        estimator: ImpactEstimator,
+        spread: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._router = router
+        self._catalog = router.catalog
+        self._objects = objects
+        self._estimator = estimator
+        self._spread = spread
+
+    async def current(self, deadline: Deadline) -> PolicySet:
+        await self._objects.refresh(deadline)
+        return policies_of(self._catalog)
+
+    async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
+        policy = request.policy
+        policy.target = policy.target or pb.POLICY_TARGET_ALL
+        check_policy(policy)
+        await self._router.ensure_cluster_version(features.POLICIES)
+        await self._objects.refresh(deadline)
+        self._refuse_if_full(policy)
+        response = pb.SetPolicyResponse(
+            policy=policy,
+            existed=self._row_of(policy) is not None,
+            impact=await self._checked_impact(request, policy, [policy], deadline),
+        )
+        if not request.validate_only:
+            await self._objects.write(partial(self._put, policy), deadline)
+            await self._spread()
+        return response
+
+    async def delete(
+        self, request: pb.DeletePolicyRequest, deadline: Deadline
+    ) -> pb.DeletePolicyResponse:
+        named = pb.Policy(
+            namespace=request.namespace, name=request.name, is_operator=request.is_operator
+        )
+        check_policy(named)
+        if not await self._objects.refresh(deadline):
+            raise RequestRefused("NO_LEADER", "the controller does not answer")
+        if self._row_of(named) is None:
+            return pb.DeletePolicyResponse()
+        impact = await self._checked_impact(request, named, [], deadline)
+        if not request.validate_only:
+            await self._objects.delete(partial(self._row_of, named), deadline)
+            await self._spread()
+        return pb.DeletePolicyResponse(existed=True, impact=impact)
+
+    async def _checked_impact(
+        self,
+        request: pb.SetPolicyRequest | pb.DeletePolicyRequest,
+        replaced: pb.Policy,
+        added: list[pb.Policy],
+        deadline: Deadline,
+    ) -> pb.PolicyImpact | None:
+        if request.allow_data_loss and not request.validate_only:
+            return None
+        before = policies_of(self._catalog)
+        kept = (one for one in before.policies if _identity(one) != _identity(replaced))
+        after = PolicySet([*kept, *added])
+        # Half of the time is left for the change itself.
+        impact = await self._estimator.estimate(
+            replaced.namespace, before, after, Deadline(deadline.left_s() / 2)
+        )
+        if impact.may_delete_data and not request.validate_only:
+            text = f"is needed, because this change {summary_of(impact)}"
+            violations = [("allow_data_loss", text)]
+            raise RequestRefused(
+                "OPERATION_CONFLICT", f"allow_data_loss {text}", violations=violations
+            )
+        return impact
+
+    def _row_of(self, policy: pb.Policy) -> StoredObject | None:
+        return self._catalog.object_by_name(*_identity(policy))
+
+    def _put(self, policy: pb.Policy, request_id: int) -> PutObject | None:
+        row, value = self._row_of(policy), policy.SerializeToString(deterministic=True)
+        if row is not None and row.value == value:
+            return None
+        self._refuse_if_full(policy)
+        kind, name = _identity(policy)
+        revision = 0 if row is None else row.revision
+        return PutObject(
+            kind=kind, name=name, value=value, revision=revision, request_id=request_id
+        )
+
+    def _refuse_if_full(self, policy: pb.Policy) -> None:
+        policies = policies_of(self._catalog).policies
+        neighbours = sum(one.namespace == policy.namespace for one in policies)
+        for holder, count, limit in (
+            ("the cluster", len(policies), ("policies", POLICIES_MAX)),
+            ("the namespace", neighbours, ("namespace_policies", NAMESPACE_POLICIES_MAX)),
+        ):
+            if count >= limit[1] and self._row_of(policy) is None:
+                text = f"{holder} has {limit[1]} policies, the maximum"
+                raise RequestRefused("QUOTA", text, limit=limit)
+
+
+def _identity(policy: pb.Policy) -> tuple[str, str]:
+    """Returns the kind and the name of the policy's catalog object."""
+    kind = OPERATOR_POLICY_KIND if policy.is_operator else POLICY_KIND
+    return kind, f"{policy.namespace}/{escape(policy.name)}"

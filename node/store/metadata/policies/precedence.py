@@ -1,0 +1,84 @@
+"""Combines a resource's own settings with those of its policies, by RabbitMQ's rules."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from math import inf
+from typing import Any, NamedTuple
+
+from google.protobuf.message import Message
+
+from node.store.metadata.policies.matching import Matched
+from quorumq.v1 import policies_pb2 as pb
+
+DEFAULT, OWN = pb.SETTING_SOURCE_DEFAULT, pb.SETTING_SOURCE_OWN
+POLICY, OPERATOR = pb.SETTING_SOURCE_POLICY, pb.SETTING_SOURCE_OPERATOR_POLICY
+
+DEAD_LETTER_FIELDS = ("dead_letter_exchange", "dead_letter_routing_key")
+_LIMITS = (
+    *("message_ttl_ms", "length_max", "length_bytes_max", "delivery_limit", "idle_expiry_ms"),
+    *("retry_delay_ms", "retry_delay_ms_max", "ack_timeout_ms"),
+)
+QUEUE_FIELDS = (*_LIMITS, "overflow", *DEAD_LETTER_FIELDS)
+RETENTION_FIELDS = ("retention_ms", "retention_bytes")  # 0 means no limit.
+
+
+class Sourced(NamedTuple):
+    value: Any
+    source: pb.SettingSource
+
+
+Settings = dict[str, Sourced]  # by the names of PolicySettings
+
+
+def values_of(message: Message, fields: Collection[str]) -> dict[str, Any]:
+    return {field.name: value for field, value in message.ListFields() if field.name in fields}
+
+
+def with_source(values: Mapping[str, Any], source: pb.SettingSource) -> Settings:
+    return {name: Sourced(value, source) for name, value in values.items()}
+
+
+def combine(
+    base: Settings,
+    matched: Matched,
+    fields: Collection[str],
+    *,
+    own: Mapping[str, Any],
+    is_quorum: bool = False,
+) -> Settings:
+    """Returns `base`, which holds without policies, with their values for these fields.
+
+    Only the values in `own` compete with a policy. The others of `base` give way to it.
+    """
+    settings = dict(base)
+    if matched.policy is not None:
+        for name, value in values_of(matched.policy.settings, fields).items():
+            is_kept = name in own and _keeps_own(name, own[name], value, is_quorum)
+            settings[name] = Sourced(own[name], OWN) if is_kept else Sourced(value, POLICY)
+    if matched.operator is not None:
+        for name, value in values_of(matched.operator.settings, fields).items():
+            current = settings.get(name)
+            if current is None or _is_overruled(name, current, value, is_quorum):
+                settings[name] = Sourced(value, OPERATOR)
+    return settings
+
+
+def _keeps_own(name: str, own: Any, by_policy: Any, is_quorum: bool) -> bool:
+    if name in _LIMITS:
+        return bool(own <= by_policy)
+    if name == "replication_factor":
+        return bool(own > by_policy)
+    return name not in RETENTION_FIELDS and not (name == "overflow" and is_quorum)
+
+
+def _is_overruled(name: str, current: Sourced, by_operator: Any, is_quorum: bool) -> bool:
+    if current.source == DEFAULT:
+        return True
+    if name == "overflow":
+        return is_quorum or current.source == POLICY
+    if name in ("retry_delay_ms", "replication_factor"):
+        return bool(by_operator > current.value)
+    if name in RETENTION_FIELDS:
+        return bool((by_operator or inf) < (current.value or inf))
+    return bool(by_operator < current.value)

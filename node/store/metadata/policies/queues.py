@@ -1,0 +1,127 @@
+"""Applies policies to queue subscriptions and to exclusive queues."""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+from typing import Any
+
+from node.store.metadata.policies.matching import UNMATCHED, Matched, policies_of
+from node.store.metadata.policies.precedence import (
+    DEAD_LETTER_FIELDS,
+    DEFAULT,
+    OWN,
+    QUEUE_FIELDS,
+    Settings,
+    Sourced,
+    combine,
+    values_of,
+    with_source,
+)
+from node.store.metadata.policies.subjects import queue_subject
+from node.store.metadata.topics.model import Subscription
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
+from node.store.metadata.topics.subscription_settings import (
+    IDLE_EXPIRY_MS_MIN,
+    QueueRules,
+    QueueSettings,
+    queue_settings,
+    with_ack_timeout,
+)
+from node.store.metadata.topics.tables import TopicTables
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+from quorumq.v1.queues_pb2 import QueueConfig
+
+_RULE_FIELDS = tuple(field.name for field in fields(QueueRules) if field.name in QUEUE_FIELDS)
+_DELAY_FIELDS = ("retry_delay_ms", "retry_delay_ms_max")
+
+
+def settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:
+    """Returns the settings of a queue subscription. Leaders call this several times per turn."""
+    if not (policies := policies_of(catalog)):
+        return queue_settings(row.settings)
+    if isinstance(known := catalog.policy_results.get(row.subscription_id), QueueSettings):
+        return known
+    if (current := catalog.subscription(row.number)) is None:
+        return queue_settings(row.settings)
+    settings, topic = queue_settings(current.settings), catalog.topic(row.topic)
+    if topic and (matched := policies.matching(queue_subject(catalog, current))) != UNMATCHED:
+        values = {name: one.value for name, one in subscription_values(current, matched).items()}
+        settings = _with_values(settings, values, max(topic.partitions, topic.pending_partitions))
+    catalog.policy_results[row.subscription_id] = settings
+    return settings
+
+
+def subscription_values(row: Subscription, matched: Matched) -> Settings:
+    """Returns what applies to a queue subscription under these policies."""
+    config, plain = SubscriptionConfig.FromString(row.settings), queue_settings(row.settings)
+    own = values_of(config.declared, QUEUE_FIELDS)
+    # The policy of a declaration stands in for one of the cluster's, and so gives way to those.
+    yielding = with_source(values_of(config.policy, QUEUE_FIELDS), OWN)
+    if config.policy.dead_letter_routing_key == DEAD_LETTER_QUEUE:
+        yielding |= with_source(values_of(config.policy, DEAD_LETTER_FIELDS), DEFAULT)
+    if matched.policy is not None and matched.policy.settings.HasField("dead_letter_exchange"):
+        yielding.pop("dead_letter_routing_key", None)
+
+    # AlterSubscription may have changed the attempt limit since the declaration.
+    limit, defaults = plain.failed_attempts_max - 1, dict[str, Any]()
+    if yielding.get("delivery_limit") != (limit, OWN):
+        yielding.pop("delivery_limit", None)
+        own.pop("delivery_limit", None)
+        if limit >= 0:
+            (own if config.HasField("failed_attempts_max") else defaults)["delivery_limit"] = limit
+    if config.idle_expiry_ms:
+        own["idle_expiry_ms"] = min(config.idle_expiry_ms, own.get("idle_expiry_ms", 2**63))
+    for name in _DELAY_FIELDS:
+        # The protocols that count every delivery store a delay of 0, which no client chose.
+        is_chosen = config.HasField(name) and (
+            getattr(config, name) or not plain.count_every_delivery
+        )
+        (own if is_chosen else defaults)[name] = getattr(plain, name)
+
+    base = with_source(defaults, DEFAULT) | with_source(own, OWN) | yielding
+    takes_exchange = not config.dead_letter_topic
+    return _completed(base, matched, own, config.declared, takes_exchange=takes_exchange)
+
+
+def exclusive_values(declared: QueueConfig, matched: Matched) -> Settings:
+    """Returns what applies to an exclusive queue under these policies."""
+    own = values_of(declared, QUEUE_FIELDS)
+    return _completed(with_source(own, OWN), matched, own, declared, takes_exchange=True)
+
+
+def _completed(
+    base: Settings,
+    matched: Matched,
+    own: dict[str, Any],
+    declared: QueueConfig,
+    *,
+    takes_exchange: bool,
+) -> Settings:
+    names = [name for name in QUEUE_FIELDS if takes_exchange or name not in DEAD_LETTER_FIELDS]
+    settings = combine(base, matched, names, own=own, is_quorum=declared.shows_delivery_count)
+    if "dead_letter_exchange" not in settings:
+        settings.pop("dead_letter_routing_key", None)
+    delay, longest = settings.get("retry_delay_ms"), settings.get("retry_delay_ms_max")
+    if delay and longest and longest.source == DEFAULT and delay.source not in (DEFAULT, OWN):
+        settings["retry_delay_ms_max"] = Sourced(max(delay.value, longest.value), DEFAULT)
+    return settings
+
+
+def _with_values(settings: QueueSettings, values: dict[str, Any], partitions: int) -> QueueSettings:
+    idle_expiry_ms = settings.idle_expiry_ms
+    rules = {name: values[name] for name in _RULE_FIELDS if name in values}
+    if "idle_expiry_ms" in rules and (partitions > 1 or not settings.is_declared):
+        # The leader of one partition cannot see every use of such a queue, so that is polled.
+        idle_expiry_ms = max(IDLE_EXPIRY_MS_MIN, rules.pop("idle_expiry_ms"))
+    if settings.rules is not None:
+        rules.update(
+            auto_delete=settings.rules.auto_delete, priority_max=settings.rules.priority_max
+        )
+    return replace(
+        with_ack_timeout(settings, values.get("ack_timeout_ms", 0)),
+        rules=QueueRules(**rules) if rules else None,
+        failed_attempts_max=values.get("delivery_limit", -1) + 1,
+        retry_delay_ms=values["retry_delay_ms"],
+        retry_delay_ms_max=values["retry_delay_ms_max"],
+        idle_expiry_ms=idle_expiry_ms,
+    )

@@ -1,0 +1,63 @@
+"""Gives each row of the catalog the name and the kind by which policies match it."""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+
+from node.store.metadata.holding_queues import held_for
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.policies.matching import ResourceKind, Subject
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.names import unescape
+from node.store.metadata.topics.tables import TopicTables
+from node.v1.objects_pb2 import QueueDefinition
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+from quorumq.v1.queues_pb2 import QueueConfig
+
+
+def named_subject(key: str, kind: ResourceKind, given_name: str = "") -> Subject:
+    """Takes an escaped name with its namespace. Only a hashed one needs the `given_name`."""
+    namespace, _, escaped = key.partition("/")
+    return Subject(namespace, unescape(escaped) or given_name or escaped, kind)
+
+
+def queue_kind(declared: QueueConfig) -> ResourceKind:
+    return (
+        ResourceKind.QUORUM_QUEUE if declared.shows_delivery_count else ResourceKind.CLASSIC_QUEUE
+    )
+
+
+def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
+    """A queue subscription without a name of its own has that of its topic."""
+    topic = catalog.topic(row.topic)
+    if topic is None or held_for(catalog, topic.name):
+        return None
+    kind = queue_kind(SubscriptionConfig.FromString(row.settings).declared)
+    if (stored := catalog.queue_object_of(row.subscription_id)) is None:
+        return named_subject(topic.name, kind)
+    return named_subject(stored.name, kind, _definition(stored).name)
+
+
+def topic_subject(catalog: TopicTables, topic: Topic) -> Subject | None:
+    """A topic that was created for a queue is that queue."""
+    if topic.is_internal:
+        return None
+    if (row := owning_queue(catalog, topic)) is not None:
+        return queue_subject(catalog, row)
+    return named_subject(topic.name, ResourceKind.TOPIC)
+
+
+def owning_queue(catalog: TopicTables, topic: Topic) -> Subscription | None:
+    """Returns the subscription of the named queue for which the topic was created."""
+    for stored in catalog.objects_of_topic(topic.topic_id):
+        if stored.kind == QUEUE_KIND:  # It is older than any other queue on the topic.
+            is_owner = _definition(stored).owns_topic
+            return catalog.subscription_by_id(stored.subscription_id) if is_owner else None
+    return None
+
+
+def _definition(stored: StoredObject) -> QueueDefinition:
+    try:
+        return QueueDefinition.FromString(stored.value)
+    except DecodeError:  # Only a restore can store an unchecked value.
+        return QueueDefinition()

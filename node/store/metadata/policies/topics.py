@@ -1,0 +1,84 @@
+"""Applies policies to topics and exchanges."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.matching import (
+    Matched,
+    ResourceKind,
+    Subject,
+    policies_of,
+)
+from node.store.metadata.policies.precedence import (
+    DEFAULT,
+    OWN,
+    RETENTION_FIELDS,
+    Settings,
+    combine,
+    values_of,
+    with_source,
+)
+from node.store.metadata.policies.subjects import topic_subject
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredExchange
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.tables import TopicTables
+from node.store.metadata.topics.topic_settings import TopicSettings, settings_of_number
+from quorumq.v1.admin_pb2 import TopicConfig
+
+_FACTOR, _ALTERNATE = "replication_factor", "alternate_exchange"
+
+
+def topic_values(topic: Topic, subject: Subject | None, matched: Matched) -> Settings:
+    """Returns what applies to a topic under these policies.
+
+    A queue's topic takes no retention from them, which would delete the backlog unnoticed.
+    """
+    own = values_of(TopicConfig.FromString(topic.settings), RETENTION_FIELDS)
+    own[_FACTOR] = topic.replication_factor
+    is_topic = subject is not None and subject.kind is ResourceKind.TOPIC
+    fields = (_FACTOR, *RETENTION_FIELDS) if is_topic else (_FACTOR,)
+    return combine(with_source(own, OWN), matched, fields, own=own)
+
+
+def maintained_settings(catalog: TopicCatalog, number: int) -> TopicSettings | None:
+    """Works like `settings_of_number`, but includes the retention of policies."""
+    settings, policies = settings_of_number(catalog, number), policies_of(catalog)
+    if settings is None or not policies.sets(*RETENTION_FIELDS):
+        return settings
+    topic = catalog.topic(number)
+    assert topic is not None
+    if not isinstance(known := catalog.policy_results.get(topic.topic_id), TopicSettings):
+        subject = topic_subject(catalog, topic)
+        values = topic_values(topic, subject, policies.matching(subject))
+        retention = {name: values[name].value for name in RETENTION_FIELDS if name in values}
+        known = catalog.policy_results[topic.topic_id] = replace(settings, **retention)
+    return known
+
+
+def policy_factor(catalog: TopicTables, subject: Subject | None) -> int:
+    """Returns the replication factor that policies ask for, within the cluster's size, or 0."""
+    wanted = combine({}, policies_of(catalog).matching(subject), (_FACTOR,), own={}).get(_FACTOR)
+    return min(wanted.value, catalog.active_machine_count()) if wanted else 0
+
+
+def exchange_subject(exchange: StoredExchange) -> Subject | None:
+    if exchange.name == DEFAULT_EXCHANGE:
+        return None
+    return Subject(exchange.namespace, exchange.name, ResourceKind.EXCHANGE)
+
+
+def exchange_values(exchange: StoredExchange, matched: Matched) -> Settings:
+    own = {_ALTERNATE: exchange.alternate[0]} if exchange.alternate else {}
+    defaults = {_ALTERNATE: exchange.default_alternate[0]} if exchange.default_alternate else {}
+    base = with_source(defaults, DEFAULT) | with_source(own, OWN)
+    return combine(base, matched, (_ALTERNATE,), own=own)
+
+
+def alternates_of(catalog: TopicTables, exchange: StoredExchange) -> list[str]:
+    """Returns the exchange that takes the unroutable messages of this one, if there is one."""
+    if not (policies := policies_of(catalog)).sets(_ALTERNATE):
+        return [*(exchange.alternate or exchange.default_alternate)]
+    values = exchange_values(exchange, policies.matching(exchange_subject(exchange)))
+    return [one.value for one in values.values()]
