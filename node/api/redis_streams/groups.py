@@ -28,7 +28,7 @@ from node.delivery.redis_groups.service import (
 )
 from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX, ReplyRoom
 from node.partition.redis_groups.group import PENDING_LEASE_ID
-from node.partition.redis_groups.ids import columns_of, id_message, id_of, ids_of
+from node.partition.redis_groups.ids import add_ids, columns_of, id_message, id_of, ids_of
 from node.partition.redis_streams.ids import ID_MAX
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
@@ -46,6 +46,7 @@ __all__ = [
     "StepReply",
     "StreamGroupApi",
     "StreamRead",
+    "add_ids",
     "id_message",
     "id_of",
     "ids_of",

@@ -97,9 +97,10 @@ class RedisGroupLeader:
             raise RequestRefused("QUOTA", text, retriable=False, limit=(result.limit, value))
         if result.is_late:
             raise RequestRefused("OUTCOME_UNKNOWN", "the command arrived too late")
-        response = pb.StepResponse(result=result)
+        response = pb.StepResponse()
+        response.result.CopyFrom(result)
         if step.kind in _READS and not step.just_id:
-            offsets = result.entries.offsets
+            offsets = result.entries.offsets[:]
             is_cut = (
                 step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
             )
@@ -109,7 +110,7 @@ class RedisGroupLeader:
 
     async def _bodies(self, local: LocalReplica, request: pb.EntryColumns) -> pb.EntryBodies:
         bodies = pb.EntryBodies()
-        bodies.done = await fill_at(bodies.page, local.store, request.offsets)
+        bodies.done = await fill_at(bodies.page, local.store, request.offsets[:])
         return bodies
 
     async def _wait(

@@ -17,7 +17,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.redis_groups.window import needs_scheduler, plan_window, stream_facts
+from node.delivery.redis_groups.window import add_stream_facts, needs_scheduler, plan_window
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
 from node.log.redis_streams.subscribers import add_needed_offset
@@ -64,7 +64,7 @@ class StepProposer:
             if not future.done():  # Otherwise its caller has been cancelled.
                 steps.append(step)
                 futures.append(future)
-                work += _work_fraction(local, leader, step)
+                work += _work_fraction(local, leader, step) if queued else 0
                 if _sets_last_id(step):  # Later reads need a window at the new cursor.
                     break
         try:
@@ -97,13 +97,14 @@ class StepProposer:
                 _add_position(local, step)
         change = pb.GroupChange(
             subscription_id=queue.subscription_id,
-            steps=steps,
             failed_attempts_max=leader.settings().failed_attempts_max,
         )
+        for step in steps:  # The constructor would serialize and parse each.
+            change.steps.add().CopyFrom(step)
         if reads:
             change.window.SetInParent()
             plan_window(leader, sum(step.count for step in reads), change.window)
-            change.stream.CopyFrom(stream_facts(store))
+            add_stream_facts(leader, change.stream)
         if any(step.mode == _Step.MODE_ACKED for step in steps):
             add_needed_offset(self._router, local, change)
         if has_moved := steps[-1].kind in _CURSOR_MOVES:

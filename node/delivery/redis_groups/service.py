@@ -164,9 +164,8 @@ class RedisGroupService:
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
         awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
         awaited[sequence] = None
-        request = pb.StepRequest(
-            subscription_id=group.subscription_id, step=step, is_confined=is_confined
-        )
+        request = pb.StepRequest(subscription_id=group.subscription_id, is_confined=is_confined)
+        request.step.CopyFrom(step)
         request.step.caller, request.step.sequence = self._caller, sequence
         request.step.floor = next(iter(awaited))
         try:

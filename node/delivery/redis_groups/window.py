@@ -14,10 +14,10 @@ from node.delivery.queue.scheduling.classification import needs_classification
 from node.log.redis_streams import index
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.redis_groups.context import StepContext
-from node.partition.redis_groups.ids import add_entry, columns_of, id_message
+from node.partition.redis_groups.ids import add_entry, add_ids
 from node.partition.redis_groups.reads import idle_entries
 from node.partition.redis_groups.table import ANY_STAMP
-from node.store.replica.store import PartitionStore, row_bytes, row_features
+from node.store.replica.store import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import pending_pb2 as pb
 
@@ -28,15 +28,15 @@ _WAITING_MAX = 1_000
 _COMPRESSION_RATIO = 8  # an estimate
 
 
-def stream_facts(store: PartitionStore) -> pb.StreamFacts:
-    facts = index.facts(store)
-    return pb.StreamFacts(
-        length=facts.length,
-        entries_added=facts.entries_added,
-        first_id=id_message(facts.first_id),
-        last_id=id_message(facts.last_id),
-        max_deleted_id=id_message(facts.max_deleted_id),
-    )
+def add_stream_facts(leader: QueueLeader, message: pb.StreamFacts) -> None:
+    facts = index.facts(leader.reader.store, leader.reader.lookup)
+    message.length, message.entries_added = facts.length, facts.entries_added
+    for field, entry_id in (
+        (message.first_id, facts.first_id),
+        (message.last_id, facts.last_id),
+        (message.max_deleted_id, facts.max_deleted_id),
+    ):
+        field.ms, field.seq = divmod(entry_id, 1 << 64)
 
 
 def _entry_bytes(row: RecordRow) -> int:
@@ -105,7 +105,6 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
     machine, first, is_complete = store.machine, queue.cursor, False
     last_id = None if queue.group is None else queue.group.last_id
     offsets: list[int] = []
-    ids: list[int] = []
     rows, batches = leader.reader.scan(first), 0
     while (row := next(rows, None)) is not None:
         batches += bool(offsets)
@@ -122,12 +121,11 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
             break
         taken = live[: min(count - len(offsets), 1 + room_bytes // _entry_bytes(row))]
         offsets += taken
-        ids += [known[offset - base] for offset in taken]
+        add_ids(window.fresh, index.ids_at(known, base, taken))
         room_bytes -= len(taken) * _entry_bytes(row)
         if len(taken) < len(live):
             break
     else:
         is_complete = True
-    window.fresh.CopyFrom(columns_of(ids))
     window.fresh.offsets.extend(offsets)
     return is_complete

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from cluster.interfaces import EngineReader
 from node.partition.machine import PartitionMachine
@@ -49,6 +49,13 @@ def live_offsets(machine: PartitionMachine, row: RecordRow, first: int, end: int
         return range(first, end)
     bits = machine.stored_bits(first, end - first)
     return range(first, end) if bits == run_bits(0, end - first) else offsets_of(first, bits)
+
+
+def ids_at(ids: RowIds, base_offset: int, offsets: Sequence[int]) -> Sequence[int]:
+    """Returns the ids of some offsets of a row, as a range if both are ranges."""
+    if isinstance(ids, range) and isinstance(offsets, range) and offsets.step == 1:
+        return ids[offsets.start - base_offset : offsets.stop - base_offset]
+    return [ids[offset - base_offset] for offset in offsets]
 
 
 def id_at(store: PartitionStore, offset: int) -> int | None:
@@ -133,13 +140,17 @@ def visible_last_id(store: PartitionStore) -> int:
     return machine.entries.last_id
 
 
-def facts(store: PartitionStore) -> StreamCounts:
+def facts(
+    store: PartitionStore, find: Callable[[int], RecordRow | None] | None = None
+) -> StreamCounts:
+    """`find` can replace `store.find` by a lookup in a cache."""
     machine, table = store.machine, store.machine.entries
-    length = machine.count_records()
+    length, first = machine.count_records(), machine.live_offset(0)
+    row = (find or store.find)(first) if length else None
     return StreamCounts(
         length,
         entries_added(machine),
-        (id_at(store, machine.live_offset(0)) or 0) if length else 0,
+        0 if row is None else row_ids(store, row)[first - row.base_offset],
         visible_last_id(store),
         table.max_deleted_id,
     )

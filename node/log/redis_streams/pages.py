@@ -4,7 +4,7 @@ the node of their client. Functions raise CorruptEntry and CorruptRow."""
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from operator import itemgetter
 from typing import Protocol
@@ -15,6 +15,7 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.log.redis_streams.batch import pause_if_large
 from node.log.redis_streams.index import (
     RowIds,
+    ids_at,
     last_live_offset,
     live_offsets,
     offset_after,
@@ -47,16 +48,17 @@ def page_ids(page: EntryPage) -> Sequence[int]:
     return unpack_runs(page.id_runs)
 
 
-async def fill_at(page: EntryPage, store: PartitionStore, offsets: Iterable[int]) -> int:
+async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]) -> int:
     """Adds the entries at the first of these offsets, in this order and without the removed ones.
     Returns the number of offsets that the page covers."""
-    machine, ids, records = store.machine, list[int](), list[bytes]()
+    machine, records = store.machine, list[bytes]()
+    id_runs, ids = bytearray(), list[int]()  # The latter follow, and are not packed yet.
     base_offset = next_offset = removed = done = opened_bytes = size = 0
     stored: Sequence[bytes] = ()
     stored_ids: RowIds = ()
     opened: list[tuple[int, int, Sequence[bytes], RowIds, int]] = []  # sorted by base offset
-    for offset in offsets:
-        is_open = base_offset <= offset < next_offset
+    while done < len(offsets):
+        is_open = base_offset <= (offset := offsets[done]) < next_offset
         is_spent = len(opened) >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
         if size >= _PAGE_BYTES or (is_spent and not is_open):
             break
@@ -73,14 +75,39 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Iterable[int]
                 opened.insert(at, (first, row.next_offset, batch, row_ids(store, row), gone))
                 opened_bytes += cost
             base_offset, next_offset, stored, stored_ids, removed = opened[at]
-        if not (removed and removed >> offset - base_offset & 1):
-            ids.append(stored_ids[offset - base_offset])
-            records.append(record := stored[offset - base_offset])
+        place = offset - base_offset
+        if not removed and (count := _run_length(offsets, done - 1, next_offset)) > 1:
+            run, run_bytes = _fitting(stored[place : place + count], _PAGE_BYTES - size)
+            run_ids = ids_at(stored_ids, base_offset, range(offset, offset + len(run)))
+            id_runs += pack_runs(ids) + pack_runs(run_ids)
+            ids.clear()
+            records += run
+            done, size = done + len(run) - 1, size + run_bytes
+        elif not (removed and removed >> place & 1):
+            ids.append(stored_ids[place])
+            records.append(record := stored[place])
             size += len(record)
     page.records.extend(records)
-    page.id_runs = pack_runs(ids)
+    page.id_runs = bytes(id_runs) + pack_runs(ids)
     await pause_if_large(size)
     return done
+
+
+def _run_length(offsets: Sequence[int], at: int, end: int) -> int:
+    """Returns the number of offsets below `end` from `at` on if they are consecutive, or else 1."""
+    first = offsets[at]
+    count = min(end - first, len(offsets) - at)
+    if offsets[at + count - 1] != first + count - 1:
+        return 1
+    return count if offsets[at : at + count] == list(range(first, first + count)) else 1
+
+
+def _fitting(records: Sequence[bytes], room: int) -> tuple[Sequence[bytes], int]:
+    """Returns the records up to the one that fills the room, and their size."""
+    if (size := sum(map(len, records))) > room:
+        records = records[: 1 + sum(total < room for total in accumulate(map(len, records)))]
+        size = sum(map(len, records))
+    return records, size
 
 
 async def fill_between(
@@ -112,11 +139,9 @@ async def fill_between(
         base = row.base_offset
         offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
         (stored, cost), ids = _open(store, row), row_ids(store, row)
-        records = [stored[offset - base] for offset in offsets]
-        if (size := sum(map(len, records))) > room:
-            del records[1 + sum(total < room for total in accumulate(map(len, records))) :]
+        records, size = _fitting([stored[offset - base] for offset in offsets], room)
         page.records.extend(records)
-        id_runs.append(pack_runs([ids[offset - base] for offset in offsets[: len(records)]]))
+        id_runs.append(pack_runs(ids_at(ids, base, offsets[: len(records)])))
         wanted, room, opened_bytes = (wanted - len(records), room - size, opened_bytes + cost)
         if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
             page.is_full = True

@@ -142,15 +142,13 @@ class Chunk:
     # --- changing --------------------------------------------------------------------------------
 
     def write(self, bits: int, columns: list[list[int]]) -> None:
-        """Adds entries of one consumer and stamp. No other may be pending within their span."""
+        """Adds entries of one consumer and stamp. No other may be pending within their span.
+        A column with one value gives it to all of them."""
         offsets, _, _, consumers, stamps, _ = columns
         first, end = bisect_left(self.offsets, offsets[0]), bisect_right(self.offsets, offsets[-1])
         self._thaw()
         for column, values in zip(self._columns, columns, strict=True):
-            if first == len(column):
-                column.fromlist(values)
-            else:
-                column[first:end] = array(column.typecode, values)
+            column[first:end] = array(column.typecode, values) * (len(offsets) // len(values))
         others = ~run_bits(offsets[0] - self.base, offsets[-1] + 1 - offsets[0])
         planes = self._planes + [0] * (consumers[0].bit_length() - len(self._planes))
         self._planes = [

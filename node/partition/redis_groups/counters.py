@@ -5,6 +5,7 @@ Both are unknown, which is None here, where deletions make the position of an id
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from node.partition.redis_groups.ids import id_of
@@ -25,11 +26,13 @@ class StreamCounts(NamedTuple):
         ids = map(id_of, (facts.first_id, facts.last_id, facts.max_deleted_id))
         return cls(facts.length, facts.entries_added, *ids)
 
-    def read_after(self, read: int | None, last_id: int, delivered: list[int]) -> int | None:
-        """Returns the read counter of a group at `last_id` once it has received these ids."""
+    def read_after(
+        self, read: int | None, last_id: int, delivered: Iterable[int], count: int
+    ) -> int | None:
+        """Returns the read counter of a group at `last_id` once it has received `count` ids."""
         for done, entry_id in enumerate(delivered):
             if read is not None and last_id >= self.first_id and not self._has_gaps_from(last_id):
-                return read + len(delivered) - done
+                return read + count - done
             read, last_id = self._entries_up_to(entry_id), entry_id
         return read
 

@@ -21,7 +21,18 @@ def ids_of(entries: pb.EntryColumns) -> Iterator[int]:
 
 
 def columns_of(ids: Sequence[int]) -> pb.EntryColumns:
-    return pb.EntryColumns(ms=[n >> 64 for n in ids], seq=[n & SEQUENCE_MAX for n in ids])
+    add_ids(entries := pb.EntryColumns(), ids)
+    return entries
+
+
+def add_ids(entries: pb.EntryColumns, ids: Sequence[int]) -> None:
+    """Needs no arithmetic for each id if they are consecutive, as those of a batch are."""
+    if type(ids) is range and ids.step == 1 and ids.start >> 64 == ids.stop >> 64:
+        entries.ms.extend([ids.start >> 64] * len(ids))
+        entries.seq.extend(list(range(ids.start & SEQUENCE_MAX, ids.stop & SEQUENCE_MAX)))
+    else:
+        entries.ms.extend([n >> 64 for n in ids])
+        entries.seq.extend([n & SEQUENCE_MAX for n in ids])
 
 
 def add_entry(entries: pb.EntryColumns, entry_id: int, offset: int) -> None:

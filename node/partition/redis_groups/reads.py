@@ -26,8 +26,8 @@ class NewEntries:
         window = self._window = change.window
         self._context = context
         self._stream = StreamCounts.of(change.stream)
-        self._offsets = list(window.fresh.offsets)
-        self._ms, self._seq = list(window.fresh.ms), list(window.fresh.seq)
+        self._offsets = window.fresh.offsets[:]
+        self._ms, self._seq = window.fresh.ms[:], window.fresh.seq[:]
         self._waiting_done = 0
         self._is_shared = False  # An earlier read has taken from the window.
 
@@ -104,17 +104,17 @@ class NewEntries:
             if settled := unused if owner else bits:
                 queue.settled.add(base, settled)
             if offsets:
-                self._count_read([n << 64 | m for n, m in zip(ms, seq, strict=True)])
+                self._count_read(ms, seq)
             taken.offsets.extend(offsets)
             taken.ms.extend(ms)
             taken.seq.extend(seq)
             wanted -= len(offsets)
 
-    def _count_read(self, ids: list[int]) -> None:
+    def _count_read(self, ms: list[int], seq: list[int]) -> None:
         group = self._context.group
-        last_id = group.last_id or 0
-        group.entries_read = self._stream.read_after(group.entries_read, last_id, ids)
-        group.last_id = max(last_id, ids[-1])
+        last_id, ids = group.last_id or 0, (n << 64 | m for n, m in zip(ms, seq, strict=True))
+        group.entries_read = self._stream.read_after(group.entries_read, last_id, ids, len(ms))
+        group.last_id = max(last_id, ms[-1] << 64 | seq[-1])
 
 
 def read_history(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:

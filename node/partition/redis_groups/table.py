@@ -125,7 +125,7 @@ class PendingTable:
     def runs(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[Chunk, int] | None]:
         """Yields the chunk and the bits of each run of neighbours among the ids, and None for an id
         that is not pending. The caller may remove a run before it takes the next."""
-        all_ms, all_seq, done = array("Q", ms), array("Q", seq), 0
+        all_ms, all_seq, done = array("Q", ms[:]), array("Q", seq[:]), 0
         while done < len(all_ms):
             if (found := self._locate(all_ms[done] << 64 | all_seq[done])) is None:
                 done += 1
@@ -186,10 +186,8 @@ class PendingTable:
                 for at in range(first, end):
                     self.put(Pending(offsets[at], ms[at], seq[at], consumer, stamp, 1, 1))
             else:
-                common = [[value] * (end - first) for value in (consumer, stamp, 1)]
-                self._write(
-                    chunk, bits, [offsets[first:end], ms[first:end], seq[first:end], *common], 1
-                )
+                own = [offsets[first:end], ms[first:end], seq[first:end]]
+                self._write(chunk, bits, [*own, [consumer], [stamp], [1]], 1)
             first = end
 
     def remove_ids(self, ms: Sequence[int], seq: Sequence[int]) -> int:

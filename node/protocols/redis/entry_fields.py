@@ -18,11 +18,12 @@ import json
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, repeat
 from typing import TypeVar
 
 from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
 from node.base.work.steps import STEP_US, Steps, completed, is_utf8
+from node.v1.entries_pb2 import MergedEntries
 from quorumq.v1 import records_pb2 as pb
 
 T = TypeVar("T")
@@ -39,6 +40,8 @@ _NUMBERS = {
 }
 _quoted = json.JSONEncoder(ensure_ascii=False).encode
 _parse_json = json.JSONDecoder().decode
+# A record may lack a field or repeat it, so these empty ones show where each record ends.
+_RECORD_END = MergedEntries(value=[b""], protocol_data=[b""]).SerializeToString()
 _RUN_FIELDS, _RUN_BYTES, _TEXT_BYTES = 1_024, 16 << 10, 512 << 10  # of one step
 _ESCAPE_BYTES = len(b"\\u0000")
 
@@ -113,6 +116,23 @@ def fields_of(data: bytes) -> list[bytes]:
         return list(chain.from_iterable(_field_runs(record)))
     except _Contradiction:
         return _plain_fields(record)
+
+
+def uniform_fields(records: Sequence[bytes]) -> list[bytes] | None:
+    """Returns the fields of all these small records in one list, if they have the same simple form
+    and equally many fields. It parses them as one message, which avoids a loop over them."""
+    merged, count = MergedEntries.FromString(_RECORD_END.join([*records, b""])), len(records)
+    if merged.HasField("key") or merged.headers or len(merged.value) != 2 * count:
+        return None
+    values, forms = merged.value[::2], merged.protocol_data[:]
+    if not all(values) or any(merged.value[1::2]):
+        return None
+    if forms == [b""] * count:
+        return list(chain.from_iterable(zip(repeat(b"value"), values)))
+    quotes = set(map(bytes.count, values, repeat(b'"')))
+    if forms != [_JSON, b""] * count or len(quotes) > 1 or b"\\" in (text := b"".join(values)):
+        return None
+    return None if not (each := quotes.pop()) or each % 4 else text.split(b'"')[1::2]
 
 
 def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[list[T]]:

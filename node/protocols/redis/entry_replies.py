@@ -2,18 +2,49 @@
 
 from __future__ import annotations
 
-from node.api.redis_streams.entries import SEQUENCE_MAX, page_ids
+from collections.abc import Sequence
+from itertools import repeat
+
+from node.api.redis_streams.entries import page_ids
 from node.base.work.steps import STEP_US, Steps
-from node.protocols.redis.entry_fields import converted_fields, fields_of
+from node.protocols.redis.entry_fields import converted_fields, fields_of, uniform_fields
+from node.protocols.redis.entry_ids import format_id, format_ids
+from node.protocols.redis.parser import LENGTH_LINES
 from node.v1.entries_pb2 import EntryPage
 
 _SMALL_BYTES = 8 << 10
+# A run of similar entries within these limits is encoded without a loop in Python.
+_RUN_ENTRIES_MIN, _RUN_ENTRIES_MAX, _RUN_BYTES_MAX = 4, 128, 64 << 10
 
 
 def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
     """Returns `[id, [name, value, ...]]` for each entry, encoded."""
+    replies, all_ids = list[bytes](), page_ids(page)
+    for at in range(0, len(all_ids), _RUN_ENTRIES_MAX):
+        run = slice(at, at + _RUN_ENTRIES_MAX)
+        ids, records = all_ids[run], page.records[run]
+        size = sum(sizes := list(map(len, records)))
+        fits = size <= _RUN_BYTES_MAX and max(sizes) <= _SMALL_BYTES
+        if fits and len(ids) >= _RUN_ENTRIES_MIN and (fields := uniform_fields(records)):
+            replies += _uniform_replies(ids, fields)
+            yield len(ids) + (len(fields) >> 3) + (size >> 8)
+        else:
+            replies += yield from _mixed_replies(ids, records)
+    return replies
+
+
+def _uniform_replies(ids: Sequence[int], fields: list[bytes]) -> list[bytes]:
+    count, texts = len(fields) // len(ids), list(format_ids(ids))
+    length_line, lines = LENGTH_LINES.__getitem__, fields * 2
+    lines[::2], lines[1::2] = map(length_line, map(len, fields)), fields
+    heads = repeat(b"*2"), map(length_line, map(len, texts)), texts, repeat(b"*%d" % count)
+    entries = zip(*heads, *[iter(lines)] * (2 * count), repeat(b""), strict=False)
+    return list(map(b"\r\n".join, entries))
+
+
+def _mixed_replies(ids: Sequence[int], records: Sequence[bytes]) -> Steps[list[bytes]]:
     replies, cost_us = [], 0
-    for entry_id, record in zip(page_ids(page), page.records, strict=True):
+    for entry_id, record in zip(ids, records, strict=True):
         if len(record) <= _SMALL_BYTES:
             count, parts = len(fields := fields_of(record)), [b""]
             for field in fields:
@@ -23,12 +54,13 @@ def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
             runs = yield from converted_fields(record, _encoded)
             count, parts = sum(run[0] for run in runs), [b"", *(run[1] for run in runs)]
             cost_us += 10 + len(record) // 500
-        text = b"%d-%d" % (entry_id >> 64, entry_id & SEQUENCE_MAX)
+        text = format_id(entry_id)
         parts[0] = b"*2\r\n$%d\r\n%b\r\n*%d\r\n" % (len(text), text, count)
         replies.append(b"".join(parts))
         if cost_us >= STEP_US:
             yield cost_us
             cost_us = 0
+    yield cost_us
     return replies
 
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar
 
-from node.api.redis_streams.groups import MISSING, GroupRef
+from node.api.redis_streams.groups import MISSING, GroupRef, add_ids
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import STEP_US, Steps, slices
 from node.protocols.redis import replies
-from node.protocols.redis.entry_ids import parse_id
+from node.protocols.redis.entry_ids import format_ids, parse_id
 from node.protocols.redis.handlers import CommandError, Session
 from node.protocols.redis.names import KEY_BYTES_MAX, key_of, name_of
 from node.v1 import pending_pb2 as pb
@@ -47,6 +47,10 @@ def parse_entries(texts: Sequence[bytes]) -> Steps[pb.EntryColumns]:
     for some in slices(texts, _IDS_PER_STEP):
         if entries.ms:
             yield STEP_US
+        run = range(parse_id(some[0]), parse_id(some[-1]) + 1)
+        if run.stop - run.start == len(some) and list(format_ids(run)) == list(some):
+            add_ids(entries, run)
+            continue
         joined = b" ".join(some)
         is_usual = len(joined) < _ID_BYTES * len(some) and _USUAL_IDS.fullmatch(joined)
         numbers = list(map(int, joined.replace(b"-", b" ").split())) if is_usual else []

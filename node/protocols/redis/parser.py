@@ -24,7 +24,7 @@ _TURN_ARGUMENTS = 8_192
 _WINDOW_BYTES = 16 << 10
 _SMALL_CHUNK_BYTES = 4_096
 _COUNTS = {b"*%d" % count: count for count in range(1, 1_025)}
-_LENGTH_LINES = [b"$%d" % length for length in range(_WINDOW_BYTES + 1)]
+LENGTH_LINES = [b"$%d" % length for length in range(_WINDOW_BYTES + 1)]
 _NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,17}")
 
 
@@ -111,7 +111,7 @@ class CommandParser:
         window = self._data[self._at : self._at + _WINDOW_BYTES]
         lines = window.split(b"\r\n")
         at, complete = 0, len(lines) - 1
-        add, length_line = self.ready.append, _LENGTH_LINES.__getitem__
+        add, length_line = self.ready.append, LENGTH_LINES.__getitem__
         while (count := _COUNTS.get(lines[at])) and (end := at + 2 * count + 1) <= complete:
             arguments = lines[at + 2 : end : 2]
             if lines[at + 1 : end : 2] != [*map(length_line, map(len, arguments))]:

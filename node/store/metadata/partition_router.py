@@ -52,6 +52,7 @@ _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
 _RELAY_RETRY_S = 0.25
 _REFRESH_TIMEOUT_S = 1.0
+_OPAQUE_COMMANDS = (commands.ChangeGroup, commands.Coordinate)  # Each has only a stamp and bytes.
 
 
 @dataclass(frozen=True, slots=True)
@@ -582,7 +583,9 @@ async def propose(local: LocalReplica, command: commands.Command) -> commands.Re
     ProposalOutcomeUnknown.
     """
     data = codec.encode(command)
-    reply = await local.group.propose(data, expected_term=local.group.term)
+    # Other commands are decoded, so that the leader applies exactly what its followers do.
+    decoded = command if isinstance(command, _OPAQUE_COMMANDS) else None
+    reply = await local.group.propose(data, decoded, expected_term=local.group.term)
     if isinstance(reply, commands.CommandRefused):
         raise of_reply(reply)
     assert isinstance(reply, commands.Reply), f"{reply!r} is not a reply of a partition"

@@ -10,6 +10,8 @@ import pytest
 from node.base.records.batches import batch_of
 from node.base.records.ingest import BatchLimits, ingest
 from node.base.work.steps import completed
+from node.partition.redis_groups.ids import ids_of
+from node.partition.redis_streams.ids import id_text, pack_runs
 from node.protocols.redis import entry_fields
 from node.protocols.redis.entry_fields import (
     converted_fields,
@@ -17,7 +19,12 @@ from node.protocols.redis.entry_fields import (
     fitting_record,
     record_of,
     records_of,
+    uniform_fields,
 )
+from node.protocols.redis.entry_replies import entry_replies
+from node.protocols.redis.group_names import parse_entries
+from node.protocols.redis.replies import encode
+from node.v1.entries_pb2 import EntryPage
 from quorumq.v1 import records_pb2 as pb
 
 WORDS = [b"value", b"key", b"a", b"", b'"', b"\\", b"\n", b"\xff", b"\xc3", b"\xa4", b"%b"]
@@ -31,6 +38,45 @@ def test_any_fields_are_restored_from_a_valid_record():
     records = list(map(record_of, lists))
     assert list(map(fields_of, records)) == lists
     ingest(batch_of(records), BatchLimits(), has_producer=False)
+
+
+def _odd_records():
+    """Returns records that must not be taken for their neighbours' kind, or shift their fields."""
+    form = pb.Record.FromString(plain := record_of([b"a", b"1"])).protocol_data
+    built = [
+        pb.Record(),
+        pb.Record(value=b""),
+        pb.Record(key=b"k", value=b"v"),
+        pb.Record(value=b"v", timestamp_ms=5, headers=[pb.Header(name="h", value=b"1")]),
+        pb.Record(value=b'{"a":"1"}'),
+        pb.Record(protocol_data=form),
+        *(pb.Record(value=body, protocol_data=form) for body in (b"1", b'"a"', b'"a":"1')),
+    ]
+    records = [one.SerializeToString() for one in built]
+    records += [record_of([word, b"1"]) for word in WORDS]
+    return [*records, plain + plain, plain + records[1], record_of([b"a", b"1", b"b", b"2"])]
+
+
+@pytest.mark.parametrize("name", [b"a", b"value"])
+def test_a_page_is_encoded_like_each_of_its_entries(name):
+    usual = [record_of([name, b"%d" % 7**n]) for n in range(4)]
+    assert uniform_fields(usual) == list(chain.from_iterable(map(fields_of, usual)))
+    odd = _odd_records()
+    pages = [usual * 70, *([one] * 4 for one in odd)]
+    pages += [[*usual[:2], one, other, *usual[2:]] for one in odd for other in [*odd, usual[0]]]
+    for records in pages:
+        ids = range((6 << 64) - 200, (6 << 64) - 200 + len(records))
+        entries = zip(map(id_text, ids), map(fields_of, records), strict=True)
+        expected = [b"".join(encode(list(entry), 2)) for entry in entries]
+        page = EntryPage(records=records, id_runs=pack_runs(ids))
+        assert completed(entry_replies(page)) == expected
+
+
+@pytest.mark.parametrize("numbers", [(8, 9, 10), (8, 11, 10), (10, 9, 8), (-2, -1), (-1, 0), (3,)])
+def test_ids_are_parsed_whether_or_not_they_are_consecutive(numbers):
+    ids = [(5 << 64) + number for number in numbers]
+    texts = [id_text(one).encode() for one in ids]
+    assert list(ids_of(completed(parse_entries(texts)))) == ids
 
 
 def test_entries_become_the_same_records_together_as_singly():
