@@ -526,6 +526,7 @@ class ConsumeSession:
                     served.is_error_reported = False
                     self._stream.send_status(served.partition)
                 self.has_groups |= event.has_groups
+                self.is_recalled |= event.recalls_ahead
                 self._credit.update(event)
                 self.on_change()
             case "presence_result":
