@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from node.base.filters.jms_fields import selector_lookup
-from node.base.filters.selector import Selector, Values, compile_selector, compiling_us
+from node.base.filters.selector import Values, compile_selector, compiling_us
 from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.equality_index import IndexedSelector
 from node.delivery.queue.targeting.lane import Head, Lane
 from node.partition.offset_bits import lowest, offsets_of
 from node.partition.queues.rows import Waiting, below
@@ -50,9 +51,9 @@ def records_from(
 class SelectorScan:
     """Moves through the records in offset order, and remembers only those that match.
 
-    Every available record below `position` has been evaluated or is in `unexamined`. A record that
-    becomes available behind the position, such as a retry, is added there. `mask` hides records
-    from `matches` without forgetting them.
+    Every available record below `position` has been evaluated, is excluded by the equality index or
+    is in `unexamined`. A record that becomes available behind the position, such as a retry, is
+    added there. `mask` hides records from `matches` without forgetting them.
 
     `consumers` and `callers` use the scan now, which was last used at loop time `used_at`.
     """
@@ -62,7 +63,6 @@ class SelectorScan:
         self.callers = 0
         self.used_at = 0.0
         self._text = text
-        self._selector: Selector | None = None
         self._mask = mask
         self.restart(available)
 
@@ -71,6 +71,7 @@ class SelectorScan:
         self.matches = Lane(available, self._mask)
         self.unexamined = Lane(available)
         self._available = available
+        self._selector: IndexedSelector | None = None
 
     def row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
         if gained and (behind := gained & below(row, self.position)):
@@ -110,7 +111,7 @@ class SelectorScan:
     def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
         """Evaluates `records_from` the position for one step, and leaves the others unexamined.
         Returns the rows in which it has found matches."""
-        selects, found, spent_us = self._compiled(reader).selects, [], 0
+        selects, found, spent_us = self._compiled(reader).selector.selects, [], 0
         self.position = self._available.end
         for row_id, bit, values in records:
             if spent_us >= _STEP_US:
@@ -124,23 +125,22 @@ class SelectorScan:
 
     def step(self, reader: BatchReader) -> Iterator[int]:
         """Works for about a millisecond, and yields the rows in which it has found matches."""
-        available, budget = self._available, reader.budget
         if (head := self.unexamined.head()) is None:
-            end, row_ids = available.block_from(self.position)
-            for row_id in row_ids:
-                row = available.rows[row_id]
-                self.unexamined.add(row_id, below(row, end) & ~below(row, self.position))
-                budget.spend(ROW_US)
-            self.position = end
-            budget.spend(ROW_US)
+            self._enter_block(reader)
             return
-        row_id, selects = head[2], self._compiled(reader).selects
+        available, budget, selector = self._available, reader.budget, self._compiled(reader)
+        row_id = head[2]
         row, until_us = available.rows[row_id], budget.spent_us + _STEP_US
+        # Other scans may have read these records since this one has entered their block.
+        block, place = available.locate(head[1])
+        if excluded := selector.excluded(block):
+            self.unexamined.discard(row_id, _moved(excluded, head[1] - place, row))
+            budget.spend(ROW_US)
         examined = found = 0
         offered = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
         for place, record in _records_of(row, offered, reader):
             values = selector_lookup(record, row.history.delivery_count + 1)
-            if selects(values):
+            if selector.selects(*available.locate(row.base_offset + place), values):
                 found |= 1 << place
             examined |= 1 << place
             budget.spend(_RECORD_US + values.spent_us)
@@ -152,12 +152,38 @@ class SelectorScan:
             self.matches.add(row_id, found)
             yield row_id
 
-    def _compiled(self, reader: BatchReader) -> Selector:
+    def _enter_block(self, reader: BatchReader) -> None:
+        """Moves past the next block, and leaves those of its records unexamined that may match."""
+        available, start = self._available, self.position
+        self.position, row_ids = available.block_from(start)
+        block, place = available.locate(self.position - 1)
+        reader.budget.spend(ROW_US)
+        excluded = self._compiled(reader).excluded(block) if row_ids else 0
+        if excluded:
+            reader.budget.spend(0 if block in available.block_bits else len(row_ids))
+            if not available.bits_in(block) & ~excluded:
+                return
+        first = self.position - 1 - place
+        for row_id in row_ids:
+            row = available.rows[row_id]
+            bits = below(row, self.position) & ~below(row, start) & ~_moved(excluded, first, row)
+            if bits:
+                self.unexamined.add(row_id, bits)
+            reader.budget.spend(ROW_US if bits else 1)
+
+    def _compiled(self, reader: BatchReader) -> IndexedSelector:
         """Compiles within the budget, because all consumers reach a new leader at once."""
         if self._selector is None:
-            self._selector = compile_selector(self._text)
+            index = self._available.equalities
+            self._selector = IndexedSelector(compile_selector(self._text), index, reader.budget)
             reader.budget.spend(compiling_us(self._text))
         return self._selector
+
+
+def _moved(bits: int, base_offset: int, row: Waiting) -> int:
+    """Makes bits that count from `base_offset` count from the beginning of the row."""
+    shift = base_offset - row.base_offset
+    return bits << shift if shift > 0 else bits >> -shift
 
 
 def _records_of(row: Waiting, bits: int, reader: BatchReader) -> Iterator[tuple[int, Record]]:
