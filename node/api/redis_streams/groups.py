@@ -18,6 +18,7 @@ from node.api.context import RequestContext
 from node.api.redis_streams.removal import authorize_removal, remove
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.delivery.redis_groups.early_read import PageEncoder
 from node.delivery.redis_groups.proposer import READ_ENTRIES_MAX
 from node.delivery.redis_groups.service import (
     REPLY_BYTES_MAX,
@@ -79,6 +80,7 @@ class StreamRead:
     ref: GroupRef
     step: own.GroupStep
     room: ReplyRoom
+    encode: PageEncoder
     outcome: StepReply | None = None
     refused: RequestRefused | None = None
     group: Group | None = None
@@ -311,7 +313,7 @@ class StreamGroupApi:
             self._service.consumers.note(group, one.step.consumer, context.client)
             if one.step.kind == _Step.KIND_READ_HISTORY:
                 return self._service.step(group, one.step, one.room)
-            return self._service.read_new(group, one.step, one.room, is_woken=is_woken)
+            return self._service.read_new(group, one.step, one.room, one.encode, is_woken=is_woken)
 
         try:
             one.outcome = await self._in_group(one.ref, context, run)

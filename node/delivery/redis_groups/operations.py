@@ -14,6 +14,7 @@ from node.base.work.runners import WorkPace
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.redis_groups.early_read import EarlyRead
 from node.delivery.redis_groups.forcing import drop_uncovered
 from node.delivery.redis_groups.proposer import StepProposer
 from node.delivery.redis_groups.reports import describe_group, pending_page
@@ -53,6 +54,7 @@ class RedisGroupLeader:
         self._proposer = StepProposer(router, tasks)
         # The times of empty reads, by consumer, which the log does not have.
         self._seen_at_ms: WeakKeyDictionary[QueueLeader, dict[bytes, int]] = WeakKeyDictionary()
+        self.early_reads: dict[tuple[int, int], EarlyRead] = {}  # by caller and sequence
         offer = router.offer
         self.step = offer("pending.step", self._step, changes=True, edits_request=True)
         self.bodies = offer("pending.bodies", self._bodies)
@@ -84,8 +86,9 @@ class RedisGroupLeader:
             if (row := self._router.catalog.subscription_by_id(request.subscription_id)) is None:
                 raise LeaderNotReady("this node does not know the subscription")
             await drop_uncovered(leader, row, request)
+        early = self.early_reads.get((step.caller, step.sequence))
         for _ in range(_PLANS_MAX):
-            if not (result := await self._proposer.submit(local, leader, step)).is_postponed:
+            if not (result := await self._submit(local, leader, step, early)).is_postponed:
                 break
             if step.kind != _Step.KIND_READ_NEW:
                 raise LeaderNotReady("a transaction is acknowledging one of the entries")
@@ -105,8 +108,21 @@ class RedisGroupLeader:
                 step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count
             )
             response.has_more = is_cut and count_readable(leader)[0] > 0
-            response.bodies.done = await fill_at(response.bodies.page, local.store, offsets)
+            if early is None or not early.take(offsets, response.bodies):
+                response.bodies.done = await fill_at(response.bodies.page, local.store, offsets)
         return response
+
+    async def _submit(
+        self, local: LocalReplica, leader: QueueLeader, step: pb.GroupStep, early: EarlyRead | None
+    ) -> pb.StepResult:
+        is_next = self._proposer.is_idle(leader)
+        result = self._proposer.submit(local, leader, step)
+        try:
+            if early is not None and is_next:
+                await early.prepare(leader, step.count)
+            return await result
+        finally:
+            result.cancel()
 
     async def _bodies(self, local: LocalReplica, request: pb.EntryColumns) -> pb.EntryBodies:
         bodies = pb.EntryBodies()

@@ -50,6 +50,9 @@ class StepProposer:
         self._router = router
         self._queued = Coalescer(tasks, "group steps", self._propose_next)
 
+    def is_idle(self, leader: QueueLeader) -> bool:
+        return leader not in self._queued
+
     def submit(
         self, local: LocalReplica, leader: QueueLeader, step: pb.GroupStep
     ) -> asyncio.Future[pb.StepResult]:

@@ -19,6 +19,7 @@ from node.base.background.timing import RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.redis_groups.early_read import EarlyRead, PageEncoder
 from node.delivery.redis_groups.operations import RedisGroupLeader
 from node.delivery.redis_groups.presence import ConnectedConsumers
 from node.delivery.redis_groups.proposer import entries_max
@@ -71,6 +72,7 @@ class StepReply(NamedTuple):
     done: int = 0
     size: int = 0
     has_more: bool = False  # See StepResponse.
+    encoded: list[bytes] | None = None  # The caller's PageEncoder has already made this of `pages`.
 
 
 class RedisGroupService:
@@ -137,7 +139,12 @@ class RedisGroupService:
         return 0 if row is None else catalog.count_subscriptions(SubscriptionKind.QUEUE, row.topic)
 
     async def _search(
-        self, group: Group, step: pb.GroupStep, size: int, room: ReplyRoom | None
+        self,
+        group: Group,
+        step: pb.GroupStep,
+        size: int,
+        room: ReplyRoom | None,
+        encode: PageEncoder | None = None,
     ) -> StepReply:
         """Runs a step that finds up to `count` entries itself, at most `size` at a time."""
         part, left, whole = pb.GroupStep(), step.count, None
@@ -145,7 +152,9 @@ class RedisGroupService:
         while True:
             part.count = min(left, size)
             try:
-                found = await self._step(group, part, room, False)
+                found = await self._step(
+                    group, part, room, False, encode if whole is None else None
+                )
             except RequestRefused as refused:
                 if whole is None or not refused.error.outcome_known:
                     raise
@@ -159,7 +168,12 @@ class RedisGroupService:
             await _reserve(room, whole.size)
 
     async def _step(
-        self, group: Group, step: pb.GroupStep, room: ReplyRoom | None, is_confined: bool
+        self,
+        group: Group,
+        step: pb.GroupStep,
+        room: ReplyRoom | None,
+        is_confined: bool,
+        encode: PageEncoder | None = None,
     ) -> StepReply:
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
         awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
@@ -168,9 +182,16 @@ class RedisGroupService:
         request.step.CopyFrom(step)
         request.step.caller, request.step.sequence = self._caller, sequence
         request.step.floor = next(iter(awaited))
+        early, early_reads = (
+            None if encode is None else EarlyRead(encode),
+            self._operations.early_reads,
+        )
+        if early is not None:
+            early_reads[self._caller, sequence] = early
         try:
             answer = await self._ask(group, self._operations.step, request)
         finally:
+            early_reads.pop((self._caller, sequence), None)
             del awaited[sequence]
             if not awaited:
                 del self._awaited[group]
@@ -194,10 +215,18 @@ class RedisGroupService:
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
             done, size = done + more.done, size + more.page.ByteSize()
-        return StepReply(result, pages, done, size, has_more)
+        return StepReply(
+            result, pages, done, size, has_more, None if early is None else early.encoded
+        )
 
     async def read_new(
-        self, group: Group, step: pb.GroupStep, room: ReplyRoom | None, *, is_woken: bool = False
+        self,
+        group: Group,
+        step: pb.GroupStep,
+        room: ReplyRoom | None,
+        encode: PageEncoder,
+        *,
+        is_woken: bool = False,
     ) -> StepReply:
         """Works like `step`, but first asks whether a drained group has anything, so that polling
         it writes no log entries."""
@@ -209,7 +238,7 @@ class RedisGroupService:
             )
             if not (await self._ask(group, self._operations.wait, request)).should_read:
                 return StepReply(pb.StepResult())
-        outcome = await self.step(group, step, room)
+        outcome = await self._search(group, step, entries_max(step, 0), room, encode)
         self._drained.pop(group, None)
         if is_woken or len(outcome.result.entries.ms) < step.count:
             self._drained[group] = None

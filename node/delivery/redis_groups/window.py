@@ -39,7 +39,7 @@ def add_stream_facts(leader: QueueLeader, message: pb.StreamFacts) -> None:
         field.ms, field.seq = divmod(entry_id, 1 << 64)
 
 
-def _entry_bytes(row: RecordRow) -> int:
+def entry_bytes(row: RecordRow) -> int:
     """Estimates the size of one entry of a batch."""
     ratio = _COMPRESSION_RATIO if row_features(row) & COMPRESSED else 1
     return 1 + ratio * row_bytes(row) // row.record_count
@@ -93,7 +93,7 @@ def _add_waiting(leader: QueueLeader, count: int, window: pb.ReadWindow) -> int:
             for offset in offsets_of(base_offset, share):
                 add_entry(window.waiting, ids[offset - stored.base_offset], offset)
                 window.rows.append(row_id)
-                room_bytes -= _entry_bytes(stored)
+                room_bytes -= entry_bytes(stored)
                 if len(window.rows) == count or room_bytes <= 0:
                     return 0
     return room_bytes
@@ -119,10 +119,10 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
             continue
         if needs_classification(row_features(row), settings):
             break
-        taken = live[: min(count - len(offsets), 1 + room_bytes // _entry_bytes(row))]
+        taken = live[: min(count - len(offsets), 1 + room_bytes // entry_bytes(row))]
         offsets += taken
         add_ids(window.fresh, index.ids_at(known, base, taken))
-        room_bytes -= len(taken) * _entry_bytes(row)
+        room_bytes -= len(taken) * entry_bytes(row)
         if len(taken) < len(live):
             break
     else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from itertools import chain, islice
 
 from node.api.redis_streams.entries import page_ids
@@ -31,6 +31,7 @@ from node.protocols.redis.handlers import (
     encoded_array,
     parse_integer,
 )
+from node.v1.entries_pb2 import EntryPage
 from node.v1.pending_pb2 import GroupStep
 
 _WHERE = " in XREADGROUP with GROUP option"
@@ -89,9 +90,13 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
     if (group := options.group) is None:
         raise CommandError("ERR Missing GROUP option for XREADGROUP")
     reads: list[StreamRead] = []
+
+    def encode(page: EntryPage) -> Awaitable[list[bytes]]:
+        return session.api.work.run(entry_replies(page))
+
     try:
         for key, position in zip(options.keys, options.positions, strict=True):
-            reads.append(StreamRead(group_ref(session, key, group), GroupStep(), session))
+            reads.append(StreamRead(group_ref(session, key, group), GroupStep(), session, encode))
             reads[-1].step.CopyFrom(options.step)
             _parse_position(position, reads[-1].step)
             if not len(reads) % _STREAMS_PER_TURN:
@@ -116,8 +121,8 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
 
 def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
     """Returns the entries of a read or a claim. Only a history lists deleted ones."""
-    result, replies = outcome.result, list[bytes]()
-    for page in outcome.pages:
+    result, replies = outcome.result, outcome.encoded or []
+    for page in () if outcome.encoded else outcome.pages:
         replies += yield from entry_replies(page)
     has_claims = step.kind == GroupStep.KIND_READ_NEW and step.HasField("min_idle_ms")
     if len(replies) == outcome.done and not has_claims:
