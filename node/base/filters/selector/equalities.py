@@ -7,16 +7,21 @@ selector itself must still judge the records that an index finds.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from typing import NamedTuple
 from zlib import crc32
 
 from node.base.filters.java_values import JavaFloat, JavaInt
-from node.base.filters.selector.numbers import parse_number, to_float
+from node.base.filters.selector.numbers import NUMBER_CHARACTERS_MAX, parse_number, to_float
 
 # These differ between the deliveries of one record.
 _CHANGING = ("JMSXDeliveryCount", "JMSRedelivered")
 _EXACT_DOUBLE_MAX, _LONG_MAX = 1 << 53, 1 << 63
+# Most texts are no finite numbers, which this shows much sooner than parsing them does.
+_MAYBE_FINITE = re.compile(
+    r"[\0- ]*+[+-]?+(?:0[xX].*|[\d.]++(?:[eE][+-]?+\d++)?+[fFdD]?+[\0- ]*+)", re.S
+)
 
 Constant = str | int | float
 
@@ -82,8 +87,10 @@ def in_any(operands: list[tuple[Equality, ...]]) -> tuple[Equality, ...]:
 def fingerprint(value: object) -> int:
     """Returns 32 bits. A text that spells a number has the fingerprint of that number."""
     if isinstance(value, str):
-        if (number := parse_number(value, int)) is None:
-            number = parse_number(value, float)
+        number = None
+        if _MAYBE_FINITE.fullmatch(value[:NUMBER_CHARACTERS_MAX]):
+            number = parse_number(value, int)
+            number = parse_number(value, float) if number is None else number
         # Long decimal ids would otherwise be rounded to the same double.
         if number is None or not abs(number) <= _LONG_MAX:
             return crc32(value.encode(errors="surrogatepass"))
