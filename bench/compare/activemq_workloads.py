@@ -32,8 +32,20 @@ class JmsDrain(WorkerDrain):
             return await queue.run("consume", jobs)
 
 
+class JmsWorkers(WorkerDrain):
+    """Each consumer has a connection, a listener and a prefetch, and acknowledges automatically."""
+
+    async def timed_drain(self, driver: NamedDriver, jobs: int) -> tuple[int, float]:
+        assert isinstance(driver, JmsDriver)
+        assert self.prefetch is not None
+        async with driver.queue() as queue:
+            await queue.run("fill", jobs)
+            return await queue.run("work", jobs, self.workers, self.prefetch)
+
+
 def activemq_workloads() -> list[ComparedWorkload]:
     return [
         PersistentSending(),
         JmsDrain("consume", "Receive with automatic acknowledgement", 1, None, "messages/s"),
+        JmsWorkers("16-workers", "16 consumers, prefetch 1", 16, 1, "messages/s"),
     ]

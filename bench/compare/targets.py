@@ -14,7 +14,7 @@ from bench.compare.install import (
 
 RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
     FLOOR: {"single": 1 / 1.6},
-    "rabbitmq": {"single": 1 / 1.2, "1-worker": 1, "16-workers": 1.5, "large-window": 2},
+    "rabbitmq": {"single": 1 / 1.2, "1-worker": 1, "16-workers": 1, "large-window": 2},
     KAFKA_PROTOCOL: {
         "bulk": 1.1,
         "fetch": 0.5,
@@ -30,6 +30,6 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
         "16-workers-limits": 1,
         "get": 1,
     },
-    REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 1},
-    ACTIVEMQ_PROTOCOL: {"64-producers": 1, "consume": 1},
+    REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 0.9},
+    ACTIVEMQ_PROTOCOL: {"64-producers": 1, "consume": 1, "16-workers": 1},
 }

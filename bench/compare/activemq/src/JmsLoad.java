@@ -11,6 +11,7 @@ import java.io.InputStreamReader;
 import java.util.ArrayList;
 import java.util.BitSet;
 import java.util.concurrent.Callable;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
@@ -62,6 +63,8 @@ public final class JmsLoad {
       case "produce" -> produce(Integer.parseInt(words[3]), Long.parseLong(words[4]));
       case "fill" -> fill(Integer.parseInt(words[3]));
       case "consume" -> consume(Integer.parseInt(words[3]));
+      case "work" ->
+          work(Integer.parseInt(words[3]), Integer.parseInt(words[4]), Integer.parseInt(words[5]));
       case "hold" -> hold(Integer.parseInt(words[3]));
       case "delete" -> delete();
       default -> throw new IllegalArgumentException("unknown command " + words[0]);
@@ -132,6 +135,37 @@ public final class JmsLoad {
     return outcome;
   }
 
+  /** Drains the queue through listeners. The time excludes connecting and includes closing. */
+  private Outcome work(int messages, int consumers, int prefetch) throws Exception {
+    factory.getPrefetchPolicy().setQueuePrefetch(prefetch);
+    var seen = ConcurrentHashMap.<Integer>newKeySet(messages);
+    var missing = new CountDownLatch(messages);
+    var connections = new ArrayList<ActiveMQConnection>();
+    var sessions = new ArrayList<Session>();
+    for (int i = 0; i < consumers; i++) {
+      connections.add(connect());
+      sessions.add(session(connections.get(i)));
+    }
+    long began = System.nanoTime();
+    for (var session : sessions) {
+      var consumer = session.createConsumer(queue);
+      consumer.setMessageListener(
+          message -> {
+            seen.add(numberOf(message));
+            missing.countDown();
+          });
+    }
+    if (!missing.await(PATIENCE_MS, TimeUnit.MILLISECONDS) || seen.size() != messages) {
+      throw new IllegalStateException((messages - seen.size()) + " messages did not arrive");
+    }
+    for (var connection : connections) {
+      connection.close();
+    }
+    var outcome = new Outcome(messages, System.nanoTime() - began);
+    requireEmpty();
+    return outcome;
+  }
+
   /** Sends messages to consumers that each have a connection. */
   private Outcome hold(int consumers) throws Exception {
     int messages = consumers * MESSAGES_PER_HELD_CONNECTION;
@@ -187,6 +221,14 @@ public final class JmsLoad {
     message.writeInt(number);
     message.writeBytes(PADDING);
     return message;
+  }
+
+  private static int numberOf(Message message) {
+    try {
+      return ((BytesMessage) message).readInt();
+    } catch (JMSException error) {
+      throw new IllegalStateException(error);
+    }
   }
 
   private static Message next(MessageConsumer consumer) throws JMSException {
