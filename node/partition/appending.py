@@ -13,6 +13,7 @@ from node.partition.cleanup.compacted import (
 )
 from node.partition.offset_bits import run_bits
 from node.partition.partition import Partition
+from node.partition.queues.rows import histories_of
 from node.partition.redis_streams.aborts import note_ids
 from node.partition.redis_streams.ids import ID_MAX
 
@@ -225,11 +226,13 @@ def _grant(machine: Partition, append: c.Append, base_offset: int) -> None:
     """Applies an append's leases in order, except those that do not begin at the cursor."""
     at_ms = machine.wall_time_ms if machine.machine_version >= features.LEASE_OPTIONS else 0
     numbers = iter(append.grants)
+    has_terms = append.grant_terms and machine.machine_version >= features.GRANT_TERMS
+    histories = histories_of(append.grant_terms) if has_terms else {}
     for number, session, lease_ms, first, count in zip(*[numbers] * 5, strict=True):
         queue = machine.queues.numbered(number)
         if queue is not None and queue.cursor == base_offset + first:
             expires_at_ms = machine.log_time_ms + lease_ms if lease_ms else 0
-            queue.lease_next(session, expires_at_ms, count, at_ms)
+            queue.lease_next(session, expires_at_ms, count, at_ms, histories.get(number))
 
 
 def _created_range(append: c.Append, append_time_ms: int) -> tuple[int, int]:

@@ -129,7 +129,7 @@ class ConsumingApi:
         It receives only the messages that match its `selector`, if it has one.
         ConsumerOptions explains `takes_over`.
         """
-        options = ConsumerOptions(selector, takes_over)
+        options = ConsumerOptions(selector, takes_over, is_exclusive)
         with AS_REFUSALS:
             ticket = await self._admission.admit("Consume", context)
             try:
@@ -164,6 +164,9 @@ class ConsumingApi:
             await self._authorize(queue, ticket)
             source = queue.source(0)
             message, ready = await source.take()
+            if message is None and (successor := queue.source(0)) is not source:
+                source = successor  # The queue has turned out to have message groups.
+                message, ready = await source.take()
             if message is not None and context.authorizer is not None:
                 self._quotas.charge(context.principal, Traffic.CONSUME, message.record.ByteSize())
             return source, message, ready

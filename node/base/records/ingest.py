@@ -18,6 +18,7 @@ import zstandard
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from node.base.records.groups import GROUP_HEADER_BYTES, GROUPED, JMS_PROTOCOL
 from node.base.records.runs import QUICK_BYTES, Run, envelope_and_records, runs_of
 from node.base.work.steps import Steps, completed
 from node.partition.commands import (
@@ -273,6 +274,8 @@ class _RecordCheck:
         self._check_records(opaque, count, len(text))
         if len(text) > UNKNOWN_BYTES_MAX:
             _refuse_repeated(content, count)
+        if _may_name_groups(content, text):
+            self.append.features |= GROUPED
         timestamps = content.timestamp_ms[:]
         content.ClearField("timestamp_ms")  # what plain records have is not measured below
         content.ClearField("key")
@@ -347,6 +350,14 @@ class _RecordCheck:
         append.created_min_ms, append.created_max_ms = timestamps[0], timestamps[-1]
         if timestamps[0] < 0 or timestamps[-1] > NUMBER_MAX:
             raise _malformed(f"timestamp_ms from {timestamps[0]} to {timestamps[-1]}")
+
+
+def _may_name_groups(content: wire.MergedRecords, text: bytes | memoryview) -> bool:
+    """Looks at no single record, and so may return True for records that name none."""
+    if content.headers and GROUP_HEADER_BYTES in bytes(text):
+        return True
+    data = content.protocol_data
+    return bool(data and content.key) and any(one[:1] == JMS_PROTOCOL for one in set(data[:]))
 
 
 def _schedule_features(

@@ -13,14 +13,16 @@ from typing import Any
 from node.base.records.compression import decompressed
 from node.delivery.push.source import Disposition, SourcedMessage
 from node.delivery.queue.session.settlements import SETTLEMENTS_MAX
+from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import RecordBatch
 
+_REJECTED = "rejected"
 _ACTIONS: dict[Disposition, dict[str, Any]] = {
     Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
     Disposition.REQUEUE: {"release": pb.Release()},
-    Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason="rejected")},
+    Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason=_REJECTED)},
     Disposition.RETURN: {"release": pb.Release(undelivered=True)},
 }
 
@@ -38,7 +40,7 @@ class HeldLease:
 
 
 class PartitionHoldings:
-    """Sends one Settle at a time, so that settlements take effect in order and grow with load.
+    """Sends one request at a time, so that settlements take effect in order and grow with load.
 
     `delivered` counts the records that consumers have yet to settle. `queued` and `confirmed` count
     settlements since the session began.
@@ -50,7 +52,7 @@ class PartitionHoldings:
         self.delivered = self.queued = self.confirmed = 0
         self.returned_until = 0  # what `queued` was when a record last returned to the queue
         self.unsent: deque[UnsentSettlement] = deque()
-        self.in_flight: pb.Settle | None = None
+        self.in_flight: own.SettleRequest | None = None
         self._in_flight_records = 0
         # While the partition is paused, this is the number of ticks that it has waited.
         self.paused_ticks: int | None = None
@@ -83,27 +85,33 @@ class PartitionHoldings:
         lease.record_bytes = len(data) // max(1, len(messages)) + 1
         return messages, lease.record_bytes
 
-    def next_settle(self) -> pb.Settle:
-        """Moves unsent settlements into `in_flight`. The id of a Settle is its partition."""
-        count = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
-        settle = self.in_flight = pb.Settle(settle_id=self.partition)
-        self.add_settlements(settle, [self.unsent.popleft() for _ in range(count)])
-        return settle
+    def next_request(self) -> own.SettleRequest:
+        """Moves unsent settlements into `in_flight`, in the form in which the leader takes them."""
+        records = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
+        request = self.in_flight = own.SettleRequest()
+        entries = [self.unsent.popleft() for _ in range(records)]
+        for (lease_id, action), offsets in _by_lease(entries).items():
+            for first, last in _runs(offsets):
+                count = last - first + 1
+                if action is Disposition.ACKNOWLEDGE:
+                    request.settled.extend((lease_id, first, count))
+                elif action in (Disposition.REQUEUE, Disposition.RETURN):
+                    if action is Disposition.RETURN:
+                        request.undelivered.append(len(request.returned) // 5)
+                    request.returned.extend((lease_id, first, count, 0, 0))
+                else:
+                    reason = action if isinstance(action, str) else _REJECTED
+                    request.given_up.add(lease_id=lease_id, first=first, count=count, reason=reason)
+        return request
 
     def add_settlements(
-        self, request: pb.Settle | pb.AckRequest, entries: Iterable[UnsentSettlement]
+        self, request: pb.AckRequest, disposition: Disposition, entries: Iterable[UnsentSettlement]
     ) -> None:
-        """Adds one settlement for each lease and action to the request."""
-        by_lease: dict[tuple[int, Action], list[int]] = {}
-        for key, same in groupby(entries, itemgetter(0, 1)):
-            by_lease.setdefault(key, []).extend(map(itemgetter(2), same))
-        for (lease_id, action), offsets in by_lease.items():
-            if isinstance(action, str):
-                fields: dict[str, Any] = {"dead_letter": pb.DeadLetter(reason=action)}
-            else:
-                fields = _ACTIONS[action]
+        """Adds one settlement for each lease to the request of a transaction."""
+        fields = _ACTIONS[disposition]
+        for (lease_id, _), offsets in _by_lease(entries).items():
             added = request.settlements.add(partition=self.partition, lease_id=lease_id, **fields)
-            for first, last in _runs(sorted(offsets)):
+            for first, last in _runs(offsets):
                 added.ranges.add(first=first, last=last)
 
     def confirm(self, *, is_lost: bool = False) -> None:
@@ -117,7 +125,15 @@ class PartitionHoldings:
             self.watchers.popleft()
 
 
+def _by_lease(entries: Iterable[UnsentSettlement]) -> dict[tuple[int, Action], list[int]]:
+    by_lease: dict[tuple[int, Action], list[int]] = {}
+    for key, same in groupby(entries, itemgetter(0, 1)):
+        by_lease.setdefault(key, []).extend(map(itemgetter(2), same))
+    return by_lease
+
+
 def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
+    offsets.sort()
     first = last = offsets[0]
     if offsets[-1] - first >= len(offsets):
         for offset in offsets:

@@ -185,7 +185,7 @@ class ReplicatedSource:
         request = AckRequest()
         request.CopyFrom(self._names)
         for holdings, entries in by_partition.items():
-            holdings.add_settlements(request, entries)
+            holdings.add_settlements(request, disposition, entries)
         shared.enlisted += len(receipts)
         self.changed()
         try:
@@ -261,6 +261,8 @@ class ReplicatedSource:
     def _turn(self) -> None:
         self._is_turn_due = False
         if (shared := self._shared) is not None:
+            if shared.session.is_recalled or shared.session.has_groups:
+                self._recall(shared)
             if shared.buffer and not self._give_back_overdue(shared):
                 self._deliver(shared)
                 shared.note_waiting()
@@ -327,6 +329,14 @@ class ReplicatedSource:
         self._stop_leasing_ahead()
         shared.request(self._demand(shared))
         shared.give_back()
+
+    def _recall(self, shared: SharedSession) -> None:
+        """Gives back what is leased ahead or on its way, because other records must come first."""
+        shared.session.is_recalled = False
+        if self._ahead.records:
+            self._give_back(shared)
+            shared.return_arrivals()
+        self._stop_leasing_ahead()
 
     def _give_back_overdue(self, shared: SharedSession) -> bool:
         """Gives the buffer back if a record may have expired there, and returns whether it did."""
@@ -404,8 +414,10 @@ class ReplicatedSource:
             is_last = False
             for _ in range(_TAKE_ATTEMPTS):
                 with suppress(RequestRefused):
-                    await self._until(taker.done, _TAKE_S)
-                if taker.done() or is_last or (self._shared and self._shared.session.is_standby):
+                    await self._until(lambda: taker.done() or self._has_groups, _TAKE_S)
+                if taker.done() or is_last or self._has_groups:
+                    break
+                if self._shared and self._shared.session.is_standby:
                     break
                 # The last record may be on its way here, so one more wait follows.
                 is_last = not await self._count_ready()
@@ -418,6 +430,11 @@ class ReplicatedSource:
                 self._takers.remove(taker)
                 self.changed()
         return taker.result() if taker.done() else None
+
+    @property
+    def _has_groups(self) -> bool:
+        """Whether the session receives nothing more, because it cannot keep message groups."""
+        return self._shared is not None and self._shared.session.has_groups
 
     async def _until(self, is_done: Callable[[], bool], within_s: float = HOLD_S) -> None:
         """Returns when the condition holds or the source has failed. Raises RequestRefused."""

@@ -7,22 +7,24 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from node.delivery.push.holdings import Action, PartitionHoldings
 from node.delivery.push.source import Disposition, SourcedMessage
 from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.delivery.queue.session.session import ConsumeSession
+from node.delivery.queue.session.settlements import SettlementPlan
+from node.partition.queues.turn import SettlementOutcome
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX, QueueSettings
 from node.v1 import wire_pb2 as wire
-from quorumq.v1 import messaging_pb2 as pb
 
 BUFFER_BYTES_MAX = 4 << 20
 NODE_BUFFER_BYTES_MAX = 64 << 20
 # A pause waits at most this many ticks for the leader to account for its leases.
 _PAUSED_TICKS_MAX = 40
 _REASON_BYTES_MAX = 1_000
-_SUCCESSES = pb.SETTLEMENT_OUTCOME_SETTLED, pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED
+_SUCCESSES = SettlementOutcome.SETTLED, SettlementOutcome.ALREADY_SETTLED
 
 
 @dataclass(slots=True)
@@ -69,12 +71,9 @@ class SharedSession:
 
     async def receive(self, event: wire.ConsumeResponse) -> None:
         """Takes an event of the session. It blocks the leaders' links while the buffer is full."""
-        if event.HasField("delivery"):
-            self._arrived(event.delivery)
-        elif event.HasField("settled"):
-            self._settled(event.settled)
-        else:
+        if not event.HasField("delivery"):
             return
+        self._arrived(event.delivery)
         self._changed()
         while self.buffered_bytes > BUFFER_BYTES_MAX:
             self._has_room.clear()
@@ -170,7 +169,8 @@ class SharedSession:
         for holdings in self._partitions.values():
             if holdings.unsent and holdings.in_flight is None and not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
-                self.session.settle(holdings.next_settle())
+                request, answered = holdings.next_request(), partial(self._settled, holdings)
+                self.session.settle_directly(holdings.partition, request, answered)
                 self.unsent += len(holdings.unsent)
 
     def resume_quiet(self) -> None:
@@ -229,16 +229,18 @@ class SharedSession:
             self._arrivals.append((delivery, messages))
             self._count(record_bytes * len(messages))
 
-    def _settled(self, settled: pb.Settled) -> None:
-        holdings = self._partitions[settled.settle_id]
-        assert holdings.in_flight is not None
-        errors = [result.error for result in settled.results if result.HasField("error")]
-        if any(error.retriable or not error.outcome_known for error in errors):
-            self.session.settle(holdings.in_flight, is_repeat=True)
-        else:
-            is_watched = bool(holdings.watchers) and self._settings() is not None
-            outcomes = (result.outcome for result in settled.results)
-            holdings.confirm(is_lost=is_watched and any(n not in _SUCCESSES for n in outcomes))
+    def _settled(self, holdings: PartitionHoldings, plan: SettlementPlan) -> None:
+        request, refused = holdings.in_flight, plan.error
+        assert request is not None
+        if refused is not None and (refused.error.retriable or not refused.error.outcome_known):
+            answered = partial(self._settled, holdings)
+            self.session.settle_directly(holdings.partition, request, answered, is_repeat=True)
+            return
+        is_lost = bool(holdings.watchers) and self._settings() is not None
+        if is_lost and refused is None:
+            is_lost = any(outcome not in _SUCCESSES for outcome in plan.outcomes)
+        holdings.confirm(is_lost=is_lost)
+        self._changed()
 
     def _return(self, messages: Sequence[SourcedMessage]) -> None:
         action = Disposition.RETURN

@@ -40,6 +40,7 @@ class ConsumerOptions(NamedTuple):
 
     selector: str = ""
     takes_over: bool = False
+    is_exclusive: bool = False
 
 
 NO_OPTIONS = ConsumerOptions()

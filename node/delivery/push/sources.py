@@ -34,12 +34,9 @@ _HEARTBEAT_S = 1.0
 # Delivered records occupy no memory here, and a full buffer blocks the links instead.
 _WINDOW_BYTES = 1 << 50
 
-# This many consumers of a queue with message groups get their own sessions before the first key.
-PRIVATE_SESSIONS_MAX = 8
-
 
 class SessionRole(Enum):
-    SHARED = auto()
+    SHARED = auto()  # It serves a single active consumer, or the polls of a queue with groups.
     UNGROUPED = auto()  # It is shared until the queue has message groups.
     PRIVATE = auto()  # It has one consumer at a time.
     TAKEOVER = auto()  # It has one consumer, which takes over.
@@ -76,6 +73,7 @@ class ReplicatedSources:
     """Keeps a source for each queue and kind of consumer, until it has been idle for a while.
 
     Leaders give message groups and takeovers to sessions, so such a consumer has its own source.
+    Consumers share one until a leader reports the first group of their queue.
     """
 
     def __init__(
@@ -92,6 +90,7 @@ class ReplicatedSources:
         self._tasks = tasks
         self._sources: dict[str, dict[_Kind, list[ReplicatedSource]]] = {}  # by subscription
         self._ungrouped: dict[ReplicatedSource, UngroupedConsumers] = {}
+        self._grouped: set[str] = set()  # subscriptions with sources and message groups
 
     def of(
         self,
@@ -102,7 +101,8 @@ class ReplicatedSources:
         options: ConsumerOptions | None = None,
     ) -> MessageSource:
         """Returns a source, on which the caller must call `attach` at once, or `take` if it has
-        given no options."""
+        given no options. A `take` finds nothing if the queue turns out to have message groups, for
+        which this method then returns another source."""
         settings = self._settings_of(queue.subscription_id)
         is_single_active = settings is not None and settings.single_active_consumer
         priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
@@ -110,17 +110,19 @@ class ReplicatedSources:
         find = partial(self._find, queue, count_ready)
         if options is not None and options.takes_over:
             return find(kind._replace(role=SessionRole.TAKEOVER))
-        if options is None or settings is None or is_single_active or not settings.message_groups:
+        if is_single_active:
             return find(kind)
         private = kind._replace(role=SessionRole.PRIVATE)
-        known = self._sources.get(queue.subscription_id, {}).get(private, [])
-        if len(known) < PRIVATE_SESSIONS_MAX or any(one.is_idle for one in known):
-            return find(private)
+        if options is not None and options.is_exclusive:
+            return find(private)  # It could not be in two sessions while it moves.
+        if queue.subscription_id in self._grouped:
+            return find(kind if options is None else private)
         shared = find(kind._replace(role=SessionRole.UNGROUPED))
         if (consumers := self._ungrouped.get(shared)) is None:
-            consumers = UngroupedConsumers(shared, partial(find, private), self._tasks)
+            on_groups = partial(self._grouped.add, queue.subscription_id)
+            consumers = UngroupedConsumers(shared, partial(find, private), on_groups, self._tasks)
             self._ungrouped[shared] = consumers
-        return find(private) if consumers.has_groups else MovableSource(consumers)
+        return shared if options is None else MovableSource(consumers)
 
     def _find(
         self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], kind: _Kind
@@ -242,4 +244,5 @@ class ReplicatedSources:
                 del by_kind[kind]
             if not by_kind:
                 del self._sources[request.subscription_id]
+                self._grouped.discard(request.subscription_id)
             source.fail(why)

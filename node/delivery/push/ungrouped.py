@@ -1,6 +1,6 @@
-"""Lets the consumers of a queue with message groups share a session until a group appears.
+"""Lets the consumers of a queue share a session until a message group appears.
 
-Most such queues never see a key, and a session for each of a thousand consumers is expensive.
+Most queues never see one, and a session for each of a thousand consumers is expensive.
 """
 
 from __future__ import annotations
@@ -39,17 +39,18 @@ class UngroupedConsumers:
         self,
         shared: ReplicatedSource,
         open_private: Callable[[], ReplicatedSource],
+        on_groups: Callable[[], None],
         tasks: TaskGroup,
     ) -> None:
         self.shared = shared
         self.open_private = open_private
         self.members: dict[MovableSource, None] = {}
-        self.has_groups = False
+        self._on_groups = on_groups
         self._moving = KeyedTasks(tasks, "move consumers")
         shared.on_groups = self._groups_appeared
 
     def _groups_appeared(self) -> None:
-        self.has_groups = True
+        self._on_groups()
         if self.members:
             self._moving.start(self, self._move_all)
 
@@ -71,11 +72,9 @@ class MovableSource:
     async def attach(
         self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
     ) -> None:
-        if is_exclusive:  # It could not be in two sessions while it moves.
-            self._current = self._consumers.open_private()
         self._receiver = receiver
         await self._current.attach(receiver, is_exclusive=is_exclusive)
-        if self._receiver is not None and not is_exclusive:
+        if self._receiver is not None:
             self._consumers.members[self] = None
             self._shared.changed()
 

@@ -11,6 +11,7 @@ from cluster import features
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
+from node.base.records.groups import ordering_key
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.produce.batch import Budget
@@ -261,15 +262,15 @@ class Publisher:
             batcher.refuse_waiting(draining())
 
     def _batchers_of(self, topic: Topic, records: Sequence[Record]) -> list[PartitionBatcher]:
-        """Chooses partitions as Produce does: by key, else by dedup id, else one for the call."""
+        """Chooses partitions as Produce does: by key or group, else by dedup id, else at random."""
         if topic.partitions == 1:
             return [self._batcher(topic, 0)] * len(records)
         keyless = self._random.randrange(0, topic.partitions)
         batchers = []
         for record in records:
             partition = keyless
-            if record.HasField("key") or record.dedup_id:
-                key = record.key if record.HasField("key") else record.dedup_id.encode()
+            if (key := ordering_key(record)) is not None or record.dedup_id:
+                key = record.dedup_id.encode() if key is None else key
                 partition = topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
             batchers.append(self._batcher(topic, partition))
         return batchers

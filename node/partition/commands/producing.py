@@ -57,6 +57,8 @@ class Append(Command):
     - `columns` is copied to the record index.
     - `grants` leases the new records to waiting consumers, in entries of five numbers: queue,
       session, lease_ms, first (relative to the batch), count. An outdated entry is ignored.
+    - `grant_terms` gives the records of a queue's grants a priority and an expiry, in entries of
+      three numbers: queue, priority, wall time or 0. It is ignored before machine version 17.
     - `transaction` hides the records until it ends. It requires a `producer` without OPENED rules,
       and excludes dedup ids. With `commits`, storing the batch also commits the transaction.
     - `entries` chooses the records' entry ids (node/partition/redis_streams), and may refuse some.
@@ -83,6 +85,7 @@ class Append(Command):
     transaction: TransactionRef | None = None
     commits: bool = False
     entries: bytes = b""
+    grant_terms: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)

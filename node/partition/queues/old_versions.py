@@ -26,6 +26,7 @@ _TURN_FIELDS_SINCE = {
     "purged_below": features.DECLARED_QUEUES,
     "reclaimed": features.RECLAIM,
     "interrupted": features.INTERRUPTED_DELIVERIES,
+    "grant_terms": features.GRANT_TERMS,
 }
 ALL_TURN_FIELDS_SINCE = max(_TURN_FIELDS_SINCE.values())
 _EMPTY_TURN = QueueTurn(0)

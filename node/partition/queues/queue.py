@@ -249,15 +249,18 @@ class Queue:
 
     # --- moving the cursor -----------------------------------------------------------------------
 
-    def lease_next(self, session: int, expires_at_ms: int, count: int, at_ms: int) -> None:
+    def lease_next(
+        self, session: int, expires_at_ms: int, count: int, at_ms: int, terms: History | None = None
+    ) -> None:
         """Leases the `count` records at the cursor, which must exist, at wall time `at_ms`.
 
-        Does nothing if the session has ended or the tables are full.
+        `terms` has their priority and expiry. Does nothing if the session has ended or the tables
+        are full.
         """
         if session in self.sessions and self.has_room_for_rows:
             base_offset, bits = self.cursor, self.advance(count)
             if bits:
-                history = _NEVER_DELIVERED.delivered(at_ms)
+                history = (terms or _NEVER_DELIVERED).delivered(at_ms)
                 lease = Lease(base_offset, bits, history, session, expires_at_ms)
                 leased = self.leases.add(lease)
                 self.delivered_records += leased

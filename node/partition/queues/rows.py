@@ -122,6 +122,15 @@ class History:
         )
 
 
+def histories_of(grant_terms: Sequence[int]) -> dict[int, History]:
+    """Returns the histories of a `grant_terms` column, by the first number of each entry."""
+    numbers = iter(grant_terms)
+    return {
+        key: History(priority=priority, expires_at_ms=expires_at_ms)
+        for key, priority, expires_at_ms in zip(numbers, numbers, numbers, strict=True)
+    }
+
+
 @dataclass(slots=True)
 class _Records:
     """Begins every row. Bit i of `bits` stands for the record at `base_offset` + i."""

@@ -171,6 +171,9 @@ class QueueTurn:
     From machine version 16 on, `interrupted` numbers the entries of `returned` that a stopping node
     has released. They are no failed attempts. Only a first delivery is counted, so that the next
     consumer still learns that another may have seen the record.
+
+    From machine version 17 on, `grant_terms` has three numbers for some leases from the cursor: the
+    first offset, and the priority and the expiry that the records keep if they return.
     """
 
     queue: int
@@ -206,3 +209,4 @@ class QueueTurn:
     purged_below: int = 0
     reclaimed: tuple[int, ...] = ()
     interrupted: tuple[int, ...] = ()
+    grant_terms: tuple[int, ...] = ()

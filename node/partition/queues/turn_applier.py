@@ -15,7 +15,7 @@ from node.partition.queues.lease_deadlines import overdue, with_deadline
 from node.partition.queues.old_versions import ALL_TURN_FIELDS_SINCE, without_newer_fields
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
-from node.partition.queues.rows import History, Lease, Waiting, within
+from node.partition.queues.rows import History, Lease, Waiting, histories_of, within
 from node.partition.queues.turn import (
     EXPIRE_NOW,
     LEASE_EXPIRED,
@@ -355,11 +355,13 @@ class TurnApplier:
         queue, granted, ahead = self._queue, self._turn.granted, self._turn.ahead
         if ahead is not None and ahead.next_offset == next_offset:
             granted += ahead.granted
+        histories = histories_of(self._turn.grant_terms) if self._turn.grant_terms else {}
         for session, lease_ms, source, first, count in zip(*[iter(granted)] * 5, strict=True):
             expires_at_ms = self._log_time_ms + lease_ms if lease_ms else 0
             if not source:
                 if first == queue.cursor and first + count <= next_offset:
-                    queue.lease_next(session, expires_at_ms, count, self._delivered_at_ms)
+                    terms = histories.get(first)
+                    queue.lease_next(session, expires_at_ms, count, self._delivered_at_ms, terms)
             elif (row := queue.waiting.get(source)) is not None:
                 self._lease_waiting(session, expires_at_ms, source, within(row, first, count))
         for chosen in self._turn.selected:

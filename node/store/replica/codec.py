@@ -146,17 +146,23 @@ def encode_append(append: Append) -> bytes:
     if append.entries:
         body.entries = append.entries
         message.machine_version = features.REDIS_STREAMS
-    header = message.SerializeToString()
+    if append.grants and append.grant_terms:
+        body.grant_terms.extend(append.grant_terms)
+        message.machine_version = features.GRANT_TERMS
+    return _with_batch(message.SerializeToString(), append.batch)
+
+
+def _with_batch(header: bytes, batch: bytes | memoryview) -> bytes:
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
     # parser reads, so that the batch's place follows from header_bytes alone.
-    size = len(append.batch)
+    size = len(batch)
     low = [size >> shift & 0x7F | 0x80 for shift in (0, 7, 14, 21)]
     return b"".join(
         (
             _HEADER.pack(_HEADER_TAG, _HEADER.size + len(header)),
             header,
             bytes((_BATCH_TAG, *low, size >> 28)),
-            append.batch,
+            batch,
         )
     )
 
@@ -241,6 +247,8 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         dedup_ids=tuple(body.dedup_ids[:]),
         entries=body.entries,
     )
+    if append.grants:
+        append.grant_terms = tuple(body.grant_terms[:])
     if rules and body.HasField("transaction"):
         append.transaction, append.commits = _read_transaction(body.transaction), body.commits
     return append

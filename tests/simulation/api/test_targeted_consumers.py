@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from node.delivery.push import sources
 from node.delivery.push.source import Disposition
 from node.delivery.queue.targeting import targeting
 from quorumq.v1 import admin_pb2 as admin
@@ -108,7 +107,7 @@ def test_groups_stay_with_consumers_of_one_node_and_fail_over(is_transient):
     with_queue(is_transient, scenario, message_groups=True, priority_max=9)
 
 
-def test_many_consumers_share_a_session_until_a_group_appears(monkeypatch):
+def test_many_consumers_share_a_session_until_a_group_appears():
     async def sessions(queue):
         request = admin.ListSessionsRequest(topic="q", subscription="queue")
         return len((await api_of(queue.cluster).admin.list_sessions(request, ANYONE)).sessions)
@@ -116,7 +115,7 @@ def test_many_consumers_share_a_session_until_a_group_appears(monkeypatch):
     async def scenario(queue):
         receivers = [await queue.consumer() for _ in range(4)]
         await queue.send(count=4)
-        assert (await sessions(queue), [len(one.messages) for one in receivers]) == (2, [1] * 4)
+        assert (await sessions(queue), [len(one.messages) for one in receivers]) == (1, [1] * 4)
         await queue.send(key=b"first")
         receivers.append(await queue.consumer())
         keys = [b"%d" % n for n in range(5)]
@@ -135,11 +134,10 @@ def test_many_consumers_share_a_session_until_a_group_appears(monkeypatch):
         assert (info.consumers, info.unacknowledged_messages, lost) == (5, 0, [])
         assert await sessions(queue) == 5
 
-    monkeypatch.setattr(sources, "PRIVATE_SESSIONS_MAX", 1)
     with_queue(False, scenario, message_groups=True, auto_delete=True)
 
 
-def test_a_consumer_can_leave_at_any_step_of_its_move(monkeypatch):
+def test_a_consumer_can_leave_at_any_step_of_its_move():
     async def scenario(queue):
         receivers = [await queue.consumer(0) for _ in range(30)]
         sending = asyncio.create_task(queue.send(key=b"a"))
@@ -156,7 +154,6 @@ def test_a_consumer_can_leave_at_any_step_of_its_move(monkeypatch):
             ([], None),
         ]
 
-    monkeypatch.setattr(sources, "PRIVATE_SESSIONS_MAX", 0)
     with_queue(False, scenario, message_groups=True)
 
 

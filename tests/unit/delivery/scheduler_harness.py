@@ -78,6 +78,7 @@ class ScheduledQueue:
             self.apply(
                 settled=settled,
                 granted=plan.granted,
+                grant_terms=plan.grant_terms,
                 selected=plan.selected,
                 sorted=tuple(plan.sorted),
                 dropped=plan.dropped,

@@ -33,6 +33,7 @@ class ConsumerTable:
     def __init__(self, queue: Queue) -> None:
         self.selector = ConsumerSelector()
         self.opening: dict[AttachedConsumer, None] = {}
+        self.shared: dict[AttachedConsumer, None] = {}  # those of protocol adapters
         self.active_session_id = ""
         self._takeover_id = ""
         self._is_new = True
@@ -80,6 +81,8 @@ class ConsumerTable:
     def add(self, consumer: AttachedConsumer) -> None:
         self._by_id[consumer.session.session_id] = consumer
         self.opening[consumer] = None
+        if consumer.is_shared:
+            self.shared[consumer] = None
         key = consumer.limits, consumer.is_pooled
         self._groups.setdefault(key, _BacklogGroup()).members[consumer] = None
         consumer.credit_changed = self._credit_changed
@@ -112,6 +115,7 @@ class ConsumerTable:
         del self._by_id[consumer.session.session_id]
         consumer.credit_changed = lambda _consumer: None
         self.opening.pop(consumer, None)
+        self.shared.pop(consumer, None)
         self._changed.pop(consumer, None)
         self._volunteers.pop(consumer, None)
         self.selector.remove(consumer)

@@ -123,7 +123,9 @@ class Dispatcher:
             self._loop.call_soon(self._run)
 
     def grant_appended(self, append: Append) -> Iterable[int]:
-        """Yields the leases to attach to an Append that is about to become the next log entry."""
+        """Yields the leases to attach to an Append that is about to become the next log entry, and
+        sets its `grant_terms`."""
+        append.grant_terms = ()
         self._propose_lingering()
         index = self.local.group.last_index + 1
         for leader in self._busy.values():

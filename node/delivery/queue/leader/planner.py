@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
@@ -10,6 +11,7 @@ from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
@@ -35,11 +37,14 @@ class LeasePlanner(LeaderPart):
         supply: SupplyReporter,
         hold: QueueHold | None,
         on_damage: Callable[[StorageError], None],
+        recall_reserves: Callable[[], None],
     ) -> None:
         super().__init__(context)
         self._supply = supply
         self._hold = hold
         self._on_damage = on_damage
+        self._recall_reserves = recall_reserves
+        self._recall_at = 0.0
         self._turn_settings = context.settings()
         # The end offset and the withdrawals at the latest turn, unless it could requeue records.
         self._planned_at: tuple[int, int] | None = None
@@ -65,7 +70,8 @@ class LeasePlanner(LeaderPart):
         if self._hold is None:
             return False
         settings = self._settings()
-        self._scheduler.holds_groups = settings.message_groups and self._hold.is_held()
+        has_groups = settings.message_groups or self._scheduler.groups.are_seen
+        self._scheduler.holds_groups = has_groups and self._hold.is_held()
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
         self._scheduler.is_held = is_held = is_ordered and self._hold.is_held()
         return is_held
@@ -76,8 +82,9 @@ class LeasePlanner(LeaderPart):
             await self._hold.refresh()
 
     def advance(self, elapsed_ms: int) -> None:
-        """Requests a turn for isolation, changed settings or a stalled consumer priority."""
-        if self._scheduler.isolation.is_active or self._settings() != self._turn_settings:
+        """Requests a turn for isolation, moves, changed settings or a stalled consumer priority."""
+        is_waiting = self._isolation.is_active or self._scheduler.targeting.awaits_moves
+        if is_waiting or self._settings() != self._turn_settings:
             self._wake()
         selector = self._consumers.selector
         is_holding_back = selector.priority_min > 0 and self.has_records
@@ -103,7 +110,20 @@ class LeasePlanner(LeaderPart):
         self.update_hold()
         settings = self._settings()
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
-        return self._scheduler.grant_appended(selector, append, settings, index=index)
+        grants = self._scheduler.grant_appended(selector, append, settings, index=index)
+        if self._scheduler.recalls.take():
+            self._recall_ahead(settings)
+        return grants
+
+    def _recall_ahead(self, settings: QueueSettings) -> None:
+        """Takes back what is leased ahead. Shared sessions keep it unless the queue promises strict
+        priorities or a length, and need more than a tick to begin again."""
+        self._recall_reserves()
+        rules, now = settings.rules, asyncio.get_running_loop().time()
+        if rules and (rules.priority_max or rules.has_length_limit) and now >= self._recall_at:
+            self._recall_at = now + TICK_S / 2
+            for consumer in self._consumers.shared:
+                consumer.recall_ahead()
 
     def add_to(
         self,
@@ -123,7 +143,7 @@ class LeasePlanner(LeaderPart):
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
         self._consumers.renew_credit(index, batch.renewals)
         returning: Sequence[int] = ()
-        if requeues and settings.message_groups:
+        if requeues and self._scheduler.groups.are_seen:
             returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)
         plan = self._scheduler.schedule(
             selector,
@@ -141,10 +161,13 @@ class LeasePlanner(LeaderPart):
             self._on_damage(plan.damage)
         if plan.has_more_work:
             self._wake()
+        if self._scheduler.recalls.take():
+            self._recall_ahead(settings)
         self._report_supply()
         position = self._store.machine.stable_offset, self._queue.withdrawals
         self._planned_at = None if requeues else position
         turn.granted, turn.selected, turn.ahead = plan.granted, plan.selected, plan.ahead
+        turn.grant_terms = plan.grant_terms
         turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
         turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
         turn.evicted_reason = MAXLEN if plan.evicted and settings.gives_up_expired else ""

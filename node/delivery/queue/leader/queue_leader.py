@@ -94,7 +94,9 @@ class QueueLeader:
         self.reserves = LeaseReserves(context)
         self.sessions = QueueSessions(context, self.lifetime, self.reserves)
         self.settlements = QueueSettlements(context, self.sessions, random)
-        self.planner = LeasePlanner(context, self.supply, hold, on_damage)
+        self.planner = LeasePlanner(
+            context, self.supply, hold, on_damage, self.reserves.give_back_all
+        )
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
 
     @property

@@ -347,6 +347,11 @@ class AttachedConsumer:
             self._report()
             self.credit_changed(self)
 
+    def recall_ahead(self) -> None:
+        """Makes the node of a shared session give back the records that it has leased ahead."""
+        self._state.recalls_ahead = True
+        self._report()
+
     def give(self, lease_id: int) -> None:
         """Queues a committed lease for sending."""
         self.unsent.append(lease_id)
@@ -384,6 +389,7 @@ class AttachedConsumer:
         self._is_state_due = False
         state = pb.ConsumerState()
         state.CopyFrom(self._state)
+        self._state.recalls_ahead = False
         return state
 
     def _report(self) -> None:

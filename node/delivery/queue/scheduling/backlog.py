@@ -15,6 +15,7 @@ from node.delivery.queue.scheduling.oversized import OversizedRecords
 from node.delivery.queue.scheduling.policy import EligibilityPolicy
 from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.groups import MessageGroups
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
@@ -29,7 +30,12 @@ class BacklogIndex:
     """
 
     def __init__(
-        self, queue: Queue, reader: BatchReader, settings: QueueSettings, waived_below: int = 0
+        self,
+        queue: Queue,
+        reader: BatchReader,
+        settings: QueueSettings,
+        groups: GroupKeys,
+        waived_below: int,
     ) -> None:
         self._waived_below = waived_below
         self._queue = queue
@@ -40,9 +46,9 @@ class BacklogIndex:
         self._withdrawals = queue.withdrawals
         self._next_id = queue.next_id
         self.now_ms = 0  # the wall time of the last `sync_from_state`
-        self.ready = ReadyRows(is_strict=settings.rules is not None)
+        self.ready = ReadyRows()
         self.suspects = ReadyRows()  # also ready, but only for isolated consumers
-        self.classifier = Classifier(queue, reader, settings)
+        self.classifier = Classifier(queue, reader, settings, groups)
         self.delay = DelayPolicy(queue, reader, self.mark_changed)
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
         self.oversized = OversizedRecords(self._stale.setdefault)
@@ -56,6 +62,11 @@ class BacklogIndex:
             self._policies.append(self.key_order)
             for lease_id in (*queue.leases, *queue.prepared):
                 self.key_order.track_lease(lease_id)
+
+    def configure(self, settings: QueueSettings) -> None:
+        self.classifier.configure(settings)
+        has_groups = settings.message_groups or self.groups is not None
+        self.ready.is_strict = settings.rules is not None or has_groups
 
     @property
     def has_work(self) -> bool:

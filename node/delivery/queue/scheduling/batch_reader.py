@@ -11,6 +11,7 @@ from zlib import crc32
 from node.base.filters.subjects import SubjectTrie, matches_subject
 from node.base.records.batches import BatchCutter
 from node.base.records.compression import decompressed
+from node.base.records.groups import GROUPED, named_group, ordering_key
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.records.sparse import padded
 from node.base.work.budget import (
@@ -21,12 +22,14 @@ from node.base.work.budget import (
     WorkBudget,
 )
 from node.partition.offset_bits import first_bit, offsets_of, run_bits
-from node.store.replica.store import PartitionStore, row_columns
+from node.store.replica.store import PartitionStore, row_columns, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
 from quorumq.v1.records_pb2 import Record, RecordBatch
 
 CACHE_BYTES_MAX = 32 << 20
+HEADERS_US = 3  # to search the headers of a record
+_SEARCHED_RECORDS_MAX = 1_000
 _ROWS_BYTES_MAX, _ROW_OVERHEAD_BYTES = 8 << 20, 400
 _BATCH_OVERHEAD_BYTES, _RECORD_OVERHEAD_BYTES = 2_000, 150
 _CUTTER_RECORD_BYTES = 48  # an array slot, with room for the array's growth
@@ -55,6 +58,7 @@ class DecodedBatch:
     cutter: BatchCutter | None = None
     matches: _SubjectMatches | None = None
     has_keys: bool | None = None
+    names_groups: bool | None = None
 
 
 class BatchCache:
@@ -188,8 +192,18 @@ class BatchReader:
             self.budget.spend(stored.record_count // 8)
         return batch.has_keys
 
+    def names_groups(self, stored: RecordRow) -> bool:
+        """Checks a batch with the feature GROUPED. One with very many records is believed."""
+        if stored.record_count > _SEARCHED_RECORDS_MAX:
+            return True
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.names_groups is None:
+            batch.names_groups = any(named_group(one) is not None for one in self.records(stored))
+            self.budget.spend(HEADERS_US * stored.record_count)
+        return batch.names_groups
+
     def keys(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
-        """Returns the crc32 of the key at each of the ascending places, or None without a key."""
+        """Returns the crc32 of the `ordering_key` at each ascending place, or None without one."""
         body = self._body(stored)
         if column := body.key_hashes:
             is_run = places[-1] - places[0] < len(places)
@@ -197,6 +211,9 @@ class BatchReader:
             if all(hashes):  # 0 stands for both an empty key and none
                 return hashes
         records = map(body.records.records.__getitem__, places)
+        if row_features(stored) & GROUPED:
+            self.budget.spend(HEADERS_US * len(places))
+            return [None if key is None else crc32(key) for key in map(ordering_key, records)]
         return [crc32(record.key) if record.HasField("key") else None for record in records]
 
     def match(self, stored: RecordRow, pattern: str, first: int, end: int) -> tuple[int, int]:

@@ -13,27 +13,29 @@ from node.base.filters.selector import Selector, compile_selector, compiling_us
 from node.base.records.ingest import FEATURES, SCHEDULED
 from node.base.work.budget import RECORD_US, ROW_US
 from node.base.work.steps import Steps
-from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
 from node.delivery.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
 from node.delivery.queue.scheduling.tenant_fairness import tenants_of
+from node.delivery.queue.scheduling.terms import priority_max, priority_range
+from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at, offsets_of, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
-from node.store.replica.store import row_features
+from node.store.replica.store import row_columns, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
 
 ROW_OFFSETS_MAX = 4_096  # from the first to the last record of a row
 _SORTINGS_MAX = 16  # in one turn
-_HEADERS_US = 3  # to search the headers of a record
 _FILTER_CHARACTERS_PER_US = 20
 _STALE_MAX = 1_000
 _HANDOVER_MS = 500  # for a record to reach the consumer that was ready for it
 _ATTRIBUTES = FEATURES["priority"] | FEATURES["ttl"]
+_TIMES = FEATURES["delay"] | FEATURES["ttl"]
 
 
 class SchedulingKey(NamedTuple):
@@ -64,22 +66,37 @@ class Classification:
 
 
 def needs_classification(batch_features: int, settings: QueueSettings) -> bool:
-    """Returns whether a batch with these features must pass through waiting rows."""
+    """Returns whether a batch with these features may have to pass through waiting rows."""
     return bool(
         batch_features & (SCHEDULED | ADDRESSED)
-        or settings.subject_filter
-        or settings.filter
-        or settings.selector
-        or settings.tenant_header
-        or settings.ordered_by_key
+        or examines_records(settings)
         or (settings.rules is not None and settings.rules.needs_rows)
     )
 
 
-class Classifier:
-    """Builds the Sorting commands of one queue. Its reads raise CorruptRow or CorruptEntry."""
+def examines_records(settings: QueueSettings) -> bool:
+    """Returns whether the content of each record decides if and when it is leased."""
+    return bool(
+        settings.subject_filter
+        or settings.filter
+        or settings.selector
+        or settings.tenant_header
+        or settings.ordered_by_key
+    )
 
-    def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
+
+class Classifier:
+    """Builds the Sorting commands of one queue. Its reads raise CorruptRow or CorruptEntry.
+
+    The last batches of the backlog stay unclassified if their records differ in nothing. They are
+    *plain*, and have the priority `plain_priority`.
+    """
+
+    def __init__(
+        self, queue: Queue, reader: BatchReader, settings: QueueSettings, groups: GroupKeys
+    ) -> None:
+        self.plain_priority = 0
+        self._groups = groups
         self._queue = queue
         self._reader = reader
         self._settings = settings
@@ -89,7 +106,8 @@ class Classifier:
         # This is the offset, the filter and the progress of a record that is still undecided.
         self._deciding: tuple[tuple[int, str], Steps[bool]] | None = None
         self._promised = 0
-        self._scheduled_end = 0  # the end of the last batch seen with priorities, delays or TTLs
+        self._scheduled_end = 0  # Even plain records below this offset are classified.
+        self._prioritized_end = 0  # the end of the last batch seen with priorities
         self._addressed_end = 0  # the end of the last redriven batch seen
         # The newest row for each key and block of offsets, which further records may join.
         self._open_rows: dict[tuple[SchedulingKey, int], int] = {}
@@ -101,6 +119,8 @@ class Classifier:
             self.close()
             if settings.subject_filter:
                 self._reader.subjects.add(settings.subject_filter)
+        if settings.rules is not self._settings.rules and settings.rules != self._settings.rules:
+            self._scanned_to = 0
         self._settings = settings
 
     def close(self) -> None:
@@ -127,23 +147,46 @@ class Classifier:
         is_immediate = settings.count_every_delivery and not settings.retry_delay_ms
         if not (is_immediate and row.history.has_just_expired):
             return 0
+        if settings.message_groups or self._groups.are_seen:
+            return 0  # Later records of its group would overtake it.
         self.require(end := self._reader.store.machine.stable_offset)  # Rows precede plain records.
         return end
 
     def scan_ahead(self) -> bool:
-        """Searches the backlog for scheduled batches. Returns whether it reached the end."""
-        if needs_classification(0, self._settings):
+        """Searches the backlog for batches that differ. Returns whether it reached the end."""
+        if self._is_always_needed:
             return True
         has_time = self._reader.budget.time_slice()
         for stored in self._reader.scan(max(self._scanned_to, self._queue.cursor)):
             self._scanned_to = stored.next_offset
-            if row_features(stored) & SCHEDULED:
+            if (priority := self._shared_priority(stored)) is None:
                 self.require(stored.next_offset)
-            elif row_features(stored) & ADDRESSED:
+            elif priority != self.plain_priority:
+                self.require(stored.base_offset)
+                self.plain_priority = priority
+            if row_features(stored) & ADDRESSED:
                 self._addressed_end = stored.next_offset
             if not has_time():
                 return False
         return True
+
+    def _shared_priority(self, stored: RecordRow) -> int | None:
+        """Returns None unless the batch can be leased from the cursor with one priority."""
+        if not (batch_features := row_features(stored)) & SCHEDULED:
+            return 0
+        if batch_features & _TIMES:
+            return None
+        self._reader.budget.spend(RECORD_US + stored.record_count // 64)
+        lowest, highest = priority_range(batch_features, row_columns(stored), self._settings)
+        if highest and self._reader.store.machine.machine_version < features.GRANT_TERMS:
+            return None
+        self._prioritized_end = max(self._prioritized_end, stored.next_offset)
+        return highest if lowest == highest else None
+
+    def require_doubtful(self) -> None:
+        """Has all scanned batches classified for which `needs_classification` holds."""
+        is_any = needs_classification(0, self._settings)
+        self.require(self._reader.store.machine.stable_offset if is_any else self._prioritized_end)
 
     def require(self, end: int) -> None:
         """Has all records below the offset classified, even plain ones."""
@@ -163,12 +206,19 @@ class Classifier:
 
     def is_needed_at(self, offset: int) -> bool:
         """Returns whether even a plain batch is classified there, to reach a scheduled one."""
-        return offset < self._scheduled_end or needs_classification(0, self._settings)
+        return offset < self._scheduled_end or self._is_always_needed
+
+    @property
+    def _is_always_needed(self) -> bool:
+        """Only a row can expire, so a queue's TTL applies to all records that have to wait."""
+        return examines_records(self._settings) or self._has_own_attributes
 
     def is_needed_for(self, stored: RecordRow) -> bool:
-        if row_features(stored) & (SCHEDULED | ADDRESSED) or self.is_needed_at(stored.base_offset):
+        if row_features(stored) & ADDRESSED or self.is_needed_at(stored.base_offset):
             return True
-        if is_grouped := self._settings.message_groups and self._reader.has_keys(stored):
+        if self._shared_priority(stored) != self.plain_priority:
+            return True
+        if is_grouped := self._groups.are_in(stored):
             # Batches with and without keys may alternate, and each change would end a turn.
             self.require(self._reader.store.machine.stable_offset)
         return is_grouped
@@ -257,7 +307,7 @@ class Classifier:
         text, budget = self._settings.filter, self._reader.budget
         records = self._reader.records(stored)
         passes, has_time = record_filter(text), budget.time_slice()
-        cost_us = _HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
+        cost_us = HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
         for place in offsets_of(0, wanted):
             key = stored.base_offset + first + place, text
             if self._deciding is None or self._deciding[0] != key:
@@ -295,7 +345,7 @@ class Classifier:
         shift = found.first - stored.base_offset
         places, columns = offsets_of(shift, bits), self._reader.columns(stored)
         self._reader.budget.spend(RECORD_US * len(places))
-        due = wall_times_ms(stored, columns.deliver_at_ms, columns.delay_ms, places)
+        due = wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places)
         if self._defers and (future := [due_ms for due_ms in due if due_ms > now_ms]):
             found.deferred_until_ms = min(found.deferred_until_ms or future[0], *future)
             places = [place for place, due_ms in zip(places, due, strict=True) if due_ms <= now_ms]
@@ -316,19 +366,18 @@ class Classifier:
             found.add(SchedulingKey(*key), group_bits)
 
     def _priorities(self, columns: Columns, places: Sequence[int]) -> Sequence[int]:
-        priorities, rules = columns.priorities, self._settings.rules
-        if not priorities or self._settings.ordered_by_key:
+        priorities, most = columns.priorities, priority_max(self._settings)
+        if not (priorities and most):
             return bytes(len(places))
-        if rules is None:
-            return [priorities[place] for place in places]
-        return [min(priorities[place], rules.priority_max) for place in places]
+        return [min(priorities[place], most) for place in places]
 
     def _expiries_ms(
         self, stored: RecordRow, columns: Columns, places: Sequence[int], now_ms: int
     ) -> list[int]:
+        appended_ms = stored.append_time_ms
         if (rules := self._settings.rules) is None:
-            return wall_times_ms(stored, columns.expires_at_ms, columns.ttl_ms, places)
-        times = declared_expiries_ms(stored, columns, places, rules.message_ttl_ms)
+            return wall_times_ms(appended_ms, columns.expires_at_ms, columns.ttl_ms, places)
+        times = declared_expiries_ms(appended_ms, columns, places, rules.message_ttl_ms)
         for n in range(min(self._promised, len(times))):
             times[n] = times[n] and max(times[n], now_ms + _HANDOVER_MS)
         self._promised -= len(times)
@@ -337,7 +386,7 @@ class Classifier:
     def _tenants(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int]:
         if not places or not self._settings.tenant_header:
             return bytes(len(places))
-        self._reader.budget.spend(_HEADERS_US * len(places))
+        self._reader.budget.spend(HEADERS_US * len(places))
         return tenants_of(self._reader.records_at(stored, places), self._settings.tenant_header)
 
     def _sorting(self, found: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:

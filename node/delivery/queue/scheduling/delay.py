@@ -23,7 +23,6 @@ from node.delivery.queue.scheduling.policy import Invalidate
 from node.partition.offset_bits import bits_at, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
-from node.store.storage.record_index import RecordRow
 
 TICK_MS = 250
 TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
@@ -32,7 +31,7 @@ _STALE_MAX = 1_000
 
 
 def wall_times_ms(
-    stored: RecordRow, at_ms: Sequence[int], after_ms: Sequence[int], places: Sequence[int]
+    appended_ms: int, at_ms: Sequence[int], after_ms: Sequence[int], places: Sequence[int]
 ) -> list[int]:
     """Combines a column of absolute times and one of relative times; 0 means no time.
 
@@ -43,7 +42,6 @@ def wall_times_ms(
         return zeros
     absolute = [at_ms[place] for place in places] if at_ms else zeros
     relative = [after_ms[place] for place in places] if after_ms else zeros
-    appended_ms = stored.append_time_ms
     return [
         -(-(at or appended_ms + after) // TICK_MS) * TICK_MS if at or after else 0
         for at, after in zip(absolute, relative, strict=True)
@@ -191,7 +189,9 @@ class DelayPolicy:
         for stored, bits in self._reader.split(row.base_offset, row.bits >> end << end):
             shift = row.base_offset - stored.base_offset
             places, columns = offsets_of(shift, bits), self._reader.columns(stored)
-            times = wall_times_ms(stored, columns.deliver_at_ms, columns.delay_ms, places)
+            times = wall_times_ms(
+                stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places
+            )
             entries += [
                 due_ms // TICK_MS << _PLACE_BITS | place - shift
                 for due_ms, place in zip(times, places, strict=True)

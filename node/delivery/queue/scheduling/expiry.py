@@ -12,7 +12,6 @@ from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.policy import Invalidate
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
-from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
 
 _RETRY_MS = 1_000
@@ -21,14 +20,13 @@ _TICK_MS_MAX, _TICKS_PER_TTL = 256, 32
 
 
 def declared_expiries_ms(
-    stored: RecordRow, columns: Columns, places: Sequence[int], queue_ttl_ms: int | None
+    appended_ms: int, columns: Columns, places: Sequence[int], queue_ttl_ms: int | None
 ) -> list[int]:
     """Returns when records of a declared queue expire, by their own TTL or the queue's; 0 = never.
 
     The queue's TTL begins when a record is due. Times are rounded up by at most a 32nd of the TTL,
     so that neighbours can share a row.
     """
-    appended_ms = stored.append_time_ms
 
     def expiry_ms(at_ms: int, after_ms: int, due_ms: int) -> int:
         own_ms, queue_ms = at_ms - appended_ms if at_ms else after_ms or None, queue_ttl_ms
@@ -45,7 +43,7 @@ def declared_expiries_ms(
         return -(-(appended_ms + ttl_ms) // tick_ms) * tick_ms
 
     at, after = columns.expires_at_ms, columns.ttl_ms
-    due = wall_times_ms(stored, columns.deliver_at_ms, columns.delay_ms, places)
+    due = wall_times_ms(appended_ms, columns.deliver_at_ms, columns.delay_ms, places)
     own = [
         (at[place] if at else 0, after[place] if after else 0, due_ms)
         for place, due_ms in zip(places, due, strict=True)

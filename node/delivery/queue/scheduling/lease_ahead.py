@@ -22,6 +22,8 @@ _ACKS_PER_TICK_MIN = 4
 PROMPT_STREAK, PROMPT_S = 8, 0.02
 # With a shorter one, records would often expire while they are leased ahead.
 _TTL_MS_MIN = 1_000
+# Leased records do not count toward a length limit, so it must be far above what is leased ahead.
+_LENGTH_MIN, _LENGTH_BYTES_MIN = 4 * AHEAD_RECORDS_MAX, 16 << 20
 
 
 class LeaseAhead:
@@ -106,8 +108,11 @@ def may_lease_ahead(settings: QueueSettings) -> bool:
         return False
     if (rules := settings.rules) is None:
         return True
-    is_short_lived = rules.message_ttl_ms is not None and rules.message_ttl_ms < _TTL_MS_MIN
-    return not (rules.priority_max or rules.has_length_limit or is_short_lived)
+    return (
+        (rules.message_ttl_ms is None or rules.message_ttl_ms >= _TTL_MS_MIN)
+        and (rules.length_max is None or rules.length_max >= _LENGTH_MIN)
+        and (rules.length_bytes_max is None or rules.length_bytes_max >= _LENGTH_BYTES_MIN)
+    )
 
 
 def waits_until_ms(

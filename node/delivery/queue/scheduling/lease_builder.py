@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -10,6 +11,7 @@ from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.lease_ahead import AHEAD_RECORDS_MAX
 from node.delivery.queue.scheduling.messages import fits_whole
 from node.delivery.queue.scheduling.reserve import Reserve
+from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms
 from node.partition.offset_bits import first_bit, lowest, run_bits, runs
 from node.partition.queues.rows import Waiting, within
 from node.partition.queues.turn import Eviction, Selection
@@ -40,7 +42,9 @@ class LeaseBuilder:
         self.capacity = capacity
         self.count = 0
         self.granted: list[int] = []
+        self.grant_terms: list[int] = []
         self.selected: list[Selection] = []
+        self.priority_min = sys.maxsize  # of the leased records
         self.taken: list[Eviction] = []  # all that was leased from waiting rows
         self._sizes = sizes
         self._index = index
@@ -61,11 +65,12 @@ class LeaseBuilder:
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
         return min(consumer.records_left, self.capacity, self._share * consumer.weight, by_bytes)
 
-    def lease_range(self, first: int, count: int, size_bytes: int) -> None:
+    def lease_range(self, first: int, count: int, size_bytes: int, terms: LeaseTerms) -> None:
         """Leases records at the cursor that are known to fit."""
+        self._add_terms(first, terms)
         self.granted += (*self._charge(self.consumers.current, count, size_bytes), 0, first, count)
 
-    def lease_new(self, stored: RecordRow, first: int, removed: int) -> int:
+    def lease_new(self, stored: RecordRow, first: int, removed: int, terms: LeaseTerms) -> int:
         """Leases records at the cursor, around the `removed` ones. Returns how many offsets that
         covers, or 0 if the first record is too large."""
         offered = run_bits(0, stored.next_offset - first) ^ removed
@@ -73,6 +78,7 @@ class LeaseBuilder:
         if bits:
             charged = self._charge(self.consumers.current, bits.bit_count(), size_bytes)
             self.granted += (*charged, 0, first, bits.bit_length())
+            self._add_terms(first, terms)
         return bits.bit_length()
 
     def lease_waiting(self, stored: RecordRow, row_id: int, row: Waiting, offered: int) -> int:
@@ -99,6 +105,7 @@ class LeaseBuilder:
             return 0
         session, lease_ms = self._charge(consumer, bits.bit_count(), size_bytes)
         self.taken.append(Eviction(row_id, bits))
+        self.priority_min = min(self.priority_min, row.history.priority)
         count = row.base_offset + bits.bit_length() - first
         # Ranges are cheaper, but are applied before selections and must not overtake them.
         if not self.selected and within(row, first, count) == bits:
@@ -114,6 +121,7 @@ class LeaseBuilder:
         source: int,
         base_offset: int,
         offered: int,
+        priority: int,
     ) -> int:
         """Leases the lowest offered bits to the reserves in turn, one record each, and returns
         them. `source` is their waiting row, or 0. Reserves that can take no more are removed."""
@@ -132,6 +140,10 @@ class LeaseBuilder:
             rest &= rest - 1
             reserve.proposed[offset] = sizes[reserve]
             self.granted += (reserve.session, 0, source, offset, 1)
+            if source:
+                self.priority_min = min(self.priority_min, priority)
+            else:
+                self._add_terms(offset, LeaseTerms(priority))
             self.capacity -= 1
             self.count += 1
             if reserve.missing > 0:
@@ -139,6 +151,11 @@ class LeaseBuilder:
             else:
                 reserves.popleft()
         return offered ^ rest
+
+    def _add_terms(self, first: int, terms: LeaseTerms) -> None:
+        self.priority_min = min(self.priority_min, terms.priority)
+        if terms != NO_TERMS:
+            self.grant_terms += (first, *terms)
 
     def _fit(
         self, consumer: AttachedConsumer, stored: RecordRow, base_offset: int, bits: int

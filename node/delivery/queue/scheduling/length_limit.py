@@ -72,6 +72,13 @@ class LengthLimit:
         unleased = self._queue.backlog_records(self._reader.store.machine.stable_offset)
         return unleased - self._queue.waiting_records + backlog.due_records
 
+    def exceeds(self, backlog: BacklogIndex, rules: QueueRules, *, divisor: int = 1) -> bool:
+        """Returns whether the queue may be longer than this fraction of its limit."""
+        records_max, bytes_max = rules.length_max, rules.length_bytes_max
+        if records_max is not None and divisor * self.ready_records(backlog) > records_max:
+            return True
+        return bytes_max is not None and divisor * self._bytes.total > bytes_max
+
     def evict(
         self,
         backlog: BacklogIndex,

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
 from node.delivery.queue.scheduling.messages import fits_whole
+from node.delivery.queue.scheduling.terms import LeaseTerms
 from node.partition.queues.turn import GrantsAhead
 
 
@@ -17,21 +18,21 @@ class ProposedAppend:
     index: int
     record_count: int
     size_bytes: int
-    is_plain: bool  # it needs no classification, and is in no transaction
+    terms: LeaseTerms | None  # None if it needs classification, or is in a transaction
     decompressed_bytes: int | None  # None if no consumer needed to know
     granted_records: int = 0  # leased by the Append itself
 
     def lease(self, leases: LeaseBuilder, base_offset: int, position: int) -> int:
         """Leases records from `position` on, and returns the position after them."""
         end = base_offset + self.record_count
-        while self.is_plain and position < end and leases.is_open:
+        while self.terms is not None and position < end and leases.is_open:
             consumer = leases.consumers.current
             limits = consumer.limits
             size = self.size_bytes if limits.accepts_zstd else self.decompressed_bytes
             if size is None or not fits_whole(size, self.record_count, limits):
                 break
             count = min(end - position, leases.records_max(consumer, size, self.record_count))
-            leases.lease_range(position, count, count * size // self.record_count)
+            leases.lease_range(position, count, count * size // self.record_count, self.terms)
             position += count
         return position
 

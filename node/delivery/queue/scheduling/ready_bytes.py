@@ -39,7 +39,8 @@ class ReadyBytes:
         if not self._ahead:
             return self.in_rows
         base, sums = self._ahead[0]
-        return self.in_rows + self._ahead_bytes - sums[max(0, self._queue.cursor - base)]
+        passed = min(max(0, self._queue.cursor - base), len(sums) - 1)
+        return self.in_rows + self._ahead_bytes - sums[passed]
 
     def sizes(self, row_id: int, bits: int) -> Iterator[int]:
         """Yields the sizes of these records of a row, in order."""

@@ -21,7 +21,7 @@ class ReadyRows:
     """
 
     def __init__(self, *, is_strict: bool = False) -> None:
-        self._is_strict = is_strict
+        self.is_strict = is_strict
         self.records_by_priority: dict[int, int] = {}
         self.requeued_at: dict[int, int] = {}
         self._rows: dict[int, tuple[Waiting, int]] = {}  # each with its ready bits
@@ -78,7 +78,7 @@ class ReadyRows:
     def next(self) -> tuple[int, int, int]:
         """Returns the next row, its ready bits and the most records that its lease may have."""
         priorities = self._tenants[self._fairness.next()]
-        if self._is_strict:
+        if self.is_strict:
             row_id, following = priorities.next_strictly()
             row, bits = self._rows[row_id]
             bits &= bits if following is None else below(row, (following + 1) // 2)

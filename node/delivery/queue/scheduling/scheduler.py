@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, islice, starmap
@@ -23,15 +24,18 @@ from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
-from node.delivery.queue.scheduling.classification import needs_classification
+from node.delivery.queue.scheduling.classification import examines_records, needs_classification
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
 from node.delivery.queue.scheduling.length_limit import LengthLimit
 from node.delivery.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
+from node.delivery.queue.scheduling.recalls import AheadRecalls
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.delivery.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
+from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms, priority_range, terms_of
+from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.targeting import Targeting
-from node.log.produce.overflow import Overflow, records_in
+from node.log.produce.overflow import Overflow
 from node.log.read.request import ReceiveLimits
 from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest, run_bits
@@ -41,6 +45,7 @@ from node.store.metadata.topics.subscription_settings import QueueRules, QueueSe
 
 # A node that crashes may have appended records this long after the time that it last saved.
 _UNSAVED_MS_MAX = 30_000
+_INHERITED_LEASES_SAMPLED = 32
 
 
 @dataclass(slots=True)
@@ -48,6 +53,7 @@ class TurnPlan:
     """Holds the scheduler's part of a QueueTurn, and what remains after it."""
 
     granted: tuple[int, ...] = ()
+    grant_terms: tuple[int, ...] = ()
     selected: tuple[Selection, ...] = ()
     ahead: GrantsAhead | None = None
     sorted: list[Sorting] = field(default_factory=list)
@@ -82,8 +88,6 @@ class LeaseScheduler:
         isolation: IsolatedConsumers,
         is_owner: Callable[[int], bool] = lambda _session: True,
     ) -> None:
-        if settings.message_groups:
-            isolation.waive()  # A suspect must stay with its group.
         self.plan = TurnPlan()  # of the latest turn
         self.supply = Supply()
         self.is_classifying_all = False  # until the cursor has reached the end
@@ -97,14 +101,17 @@ class LeaseScheduler:
         self._queue = queue
         self._reader = reader
         self._store = reader.store
-        self._epoch = queue.seeks, reader.store.machine.machine_version, isolation.waived_below
         self.isolation = isolation
+        self.groups = GroupKeys(reader, settings)
+        self.recalls = AheadRecalls()
+        self._find_inherited_groups()
+        if settings.message_groups or self.groups.are_seen:
+            isolation.waive()  # A suspect must stay with its group.
+        self._epoch = self._current_epoch()
         # A seek replaces it.
-        self.backlog = BacklogIndex(queue, reader, settings, isolation.waived_below)
-        self.targeting = Targeting(
-            queue, reader, self.backlog, has_groups=settings.message_groups, is_owner=is_owner
-        )
-        self._suspects = SuspectPolicy(queue, reader, isolation)
+        self.backlog = BacklogIndex(queue, reader, settings, self.groups, isolation.waived_below)
+        self.targeting = Targeting(queue, reader, self.backlog, self.groups, is_owner=is_owner)
+        self._suspects = SuspectPolicy(queue, reader, isolation, self.groups)
         self._appends = PendingAppends()
 
     def close(self) -> None:
@@ -198,6 +205,7 @@ class LeaseScheduler:
                 leases = self._lease_builder(consumers, settings, index, self._available_records())
                 self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
+            plan.is_partial |= self.groups.are_seen and backlog.groups is None
             plan.has_more_work |= plan.is_partial
         except (CorruptRow, CorruptEntry) as error:
             plan.damage, plan.is_partial, plan.has_more_work = error, False, False
@@ -209,6 +217,12 @@ class LeaseScheduler:
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
         return plan
+
+    def _find_inherited_groups(self) -> None:
+        """Lets the consumers of an earlier leader keep their groups, even if none is waiting."""
+        with suppress(StorageError):  # A turn finds the damage when it needs the record.
+            for lease in islice(self._queue.leases.values(), _INHERITED_LEASES_SAMPLED):
+                self.groups.are_in(self._reader.find(lease.base_offset + first_bit(lease.bits)))
 
     def _available_records(self) -> int:
         """Returns how many records the consumers have to share."""
@@ -223,7 +237,8 @@ class LeaseScheduler:
     def _add_leases(self, leases: LeaseBuilder, settings: QueueSettings) -> None:
         plan = self.plan
         plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
-        plan.capacity = leases.capacity
+        plan.grant_terms, plan.capacity = tuple(leases.grant_terms), leases.capacity
+        self.recalls.leased(leases.priority_min)
         leased = leases.consumers.granted_records - plan.granted_before
         self._promised = max(0, self._promised - leased)
         if settings.rules is not None:  # A delayed record arrives when it becomes due.
@@ -253,24 +268,45 @@ class LeaseScheduler:
     def grant_appended(
         self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
     ) -> list[int]:
-        """Returns the leases to attach to an Append that is about to be proposed at `index`."""
-        appends, budget = self._appends, self._reader.budget
+        """Returns the leases to attach to an Append that is about to be proposed at `index`, and
+        adds their terms to it."""
+        self.groups.settings, grants = settings, list[int]()
+        lowest, highest = priority_range(append.features, append.columns, settings)
+        self.recalls.offered(highest)
+        if examines_records(settings) or self.targeting.needs_turns:
+            self._appends.is_caught_up = False
+        else:
+            terms = self._terms_of(append, highest, settings) if lowest == highest else None
+            grants = self._grant(consumers, append, terms, settings, index)
         if settings.rules is not None and needs_classification(append.features, settings):
-            self._promised = consumers.credit_up_to(self._promised + append.record_count)
-        if needs_classification(0, settings) or self.targeting.needs_turns:
-            appends.is_caught_up = False
-            return []
+            waiting = append.record_count - sum(grants[4::5])
+            self._promised = consumers.credit_up_to(self._promised + waiting)
+        return grants
+
+    def _terms_of(
+        self, append: Append, priority: int, settings: QueueSettings
+    ) -> LeaseTerms | None:
+        """Returns None unless the records may be leased before the Append is applied."""
+        if append.transaction is not None or self.groups.may_be_in(append):
+            return None
+        terms = terms_of(append, priority, settings)
+        has_terms = self._store.machine.machine_version >= features.GRANT_TERMS
+        return terms if has_terms or terms == NO_TERMS else None
+
+    def _grant(
+        self,
+        consumers: ConsumerSelector,
+        append: Append,
+        terms: LeaseTerms | None,
+        settings: QueueSettings,
+        index: int,
+    ) -> list[int]:
+        appends, budget = self._appends, self._reader.budget
         appends.prune(self._store.machine.applied_index, index)
         size: int | None = len(append.batch)
         if append.features & COMPRESSED:
             size = None if consumers.all_accept_zstd else decompressed_bytes(append.batch)
-        is_plain = append.transaction is None and not needs_classification(
-            append.features, settings
-        )
-        if is_plain and settings.message_groups:
-            budget.spend(len(append.batch) // BYTES_PER_US + append.record_count // 8)
-            is_plain = not any(record.HasField("key") for record in records_in(append))
-        proposed = ProposedAppend(index, append.record_count, len(append.batch), is_plain, size)
+        proposed = ProposedAppend(index, append.record_count, len(append.batch), terms, size)
         grants: list[int] = []
         if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
             leases = self._lease_builder(consumers, settings, index, append.record_count)
@@ -278,23 +314,34 @@ class LeaseScheduler:
             budget.spend(LEASE_US * leases.count)
             for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
                 grants += (self._queue.number, session, lease_ms, first, count)
+            if leases.grant_terms:
+                append.grant_terms += (self._queue.number, *leases.grant_terms[1:3])
+            self.recalls.leased(leases.priority_min)
         appends.add(proposed)
         return grants
 
     def _current_backlog(self, settings: QueueSettings) -> BacklogIndex:
-        """Starts a new index after a seek, a new machine version or a waiver of isolation."""
-        waived_below = self.isolation.waived_below
-        epoch = self._queue.seeks, self._store.machine.machine_version, waived_below
-        if epoch != self._epoch:
-            outdated = self.backlog
+        """Starts a new index after a seek, a new machine version, a waiver of isolation or the
+        first message group."""
+        groups = self.groups
+        groups.settings = settings
+        if groups.are_seen and self.backlog.groups is None:
+            self.isolation.waive()
+            self.recalls.request()
+        if (epoch := self._current_epoch()) != self._epoch:
+            outdated, waived_below = self.backlog, self.isolation.waived_below
             self._epoch = epoch
-            self.backlog = BacklogIndex(self._queue, self._reader, settings, waived_below)
+            self.backlog = BacklogIndex(self._queue, self._reader, settings, groups, waived_below)
             self.targeting.follow(self.backlog)
             outdated.classifier.close()
-        self.backlog.classifier.configure(settings)
+        self.backlog.configure(settings)
         if self.backlog.groups is not None:
             self.backlog.groups.is_held = self.holds_groups
         return self.backlog
+
+    def _current_epoch(self) -> tuple[int, ...]:
+        version = self._store.machine.machine_version
+        return self._queue.seeks, version, self.isolation.waived_below, self.groups.are_seen
 
     def _lease_builder(
         self, consumers: ConsumerSelector, settings: QueueSettings, index: int, available: int
@@ -326,14 +373,16 @@ class LeaseScheduler:
         # A single active consumer expects its predecessor's records before newer ones.
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self._lease_suspects(leases, now_ms)
-        if (rules := settings.rules) is None or self._enforce(rules, leases, late_acks):
+        is_scanned = self._review_priorities()
+        rules = settings.rules
+        if rules is None or self._enforce(rules, leases, late_acks, is_scanned=is_scanned):
             self._lease_ready(leases)
             if reserves and self._may_reserve(leases):
                 self._reserve_ready(leases, reserves)
         self._promote(now_ms)
         position = queue.cursor
         if position < end:
-            plan.has_more_work |= not backlog.classifier.scan_ahead() and bool(queue.sessions)
+            plan.has_more_work |= not is_scanned and bool(queue.sessions)
             position = self._advance_cursor(leases, now_ms)
             if reserves and plan.plain_records and not backlog.ready and self._may_reserve(leases):
                 position = self._reserve_new(leases, reserves, position)
@@ -344,6 +393,24 @@ class LeaseScheduler:
         is_at_end = position == self._store.machine.next_offset  # No transaction is in the way.
         if is_at_end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
+
+    def _review_priorities(self) -> bool:
+        """Has the plain records classified if they must overtake rows, which otherwise go first.
+        Returns whether the whole backlog has been scanned."""
+        classifier, end = self.backlog.classifier, self._store.machine.stable_offset
+        priorities = self.backlog.ready.records_by_priority
+        if priorities:
+            self.recalls.offered(max(priorities))
+        if self._queue.cursor >= end:
+            return True
+        is_scanned = classifier.scan_ahead()
+        if self.is_classifying_all:
+            classifier.require_doubtful()
+        if priority := classifier.plain_priority:
+            self.recalls.offered(priority)
+            if self.targeting.needs_turns or priority > min(priorities, default=priority):
+                classifier.require(end)
+        return is_scanned
 
     def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
         store = self._store
@@ -357,18 +424,27 @@ class LeaseScheduler:
         return tuple(rows)
 
     def _enforce(
-        self, rules: QueueRules, leases: LeaseBuilder, late_acks: Mapping[int, int]
+        self,
+        rules: QueueRules,
+        leases: LeaseBuilder,
+        late_acks: Mapping[int, int],
+        *,
+        is_scanned: bool,
     ) -> bool:
         """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
         queue, backlog, plan = self._queue, self.backlog, self.plan
         is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
-        if rules.priority_max and self._awaits_classification(is_head_needed):
+        if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
+            self.recalls.request()
+        if rules.priority_max and self._awaits_classification(is_head_needed, is_scanned):
             return False
         if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
             return True
-        if not (
-            backlog.is_current(backlog.now_ms) and self._length.sync_from_state(backlog, rules)
-        ):
+        is_known = backlog.is_current(backlog.now_ms)
+        is_known = is_known and self._length.sync_from_state(backlog, rules)
+        if not is_known or self._length.exceeds(backlog, rules):  # Only rows can be evicted.
+            backlog.classifier.require(self._store.machine.stable_offset)
+        if not is_known:
             plan.is_partial = True
             return False
         # Credit that came after the records, such as a pull's, must not save them from eviction.
@@ -389,14 +465,16 @@ class LeaseScheduler:
         plan.has_more_work |= bool(plan.evicted)
         return True
 
-    def _awaits_classification(self, is_head_needed: bool) -> bool:
+    def _awaits_classification(self, is_head_needed: bool, is_scanned: bool) -> bool:
         """Returns whether a more urgent record may be among those that are not classified yet.
 
         Records that arrive during the wait do not prolong it, or a busy queue would never deliver.
         """
-        cursor = self._queue.cursor
-        if is_head_needed and not self._classify_until:
+        cursor, classifier = self._queue.cursor, self.backlog.classifier
+        may_differ = not is_scanned or classifier.is_needed_at(cursor)
+        if is_head_needed and may_differ and not self._classify_until:
             self._classify_until = self._store.machine.stable_offset
+        classifier.require(self._classify_until)
         if not is_head_needed or cursor >= self._classify_until or not self._can_classify():
             self._classify_until = 0
         return self._classify_until > 0
@@ -434,6 +512,8 @@ class LeaseScheduler:
             offset = row.base_offset + place
             if stored is None or not stored.base_offset <= offset < stored.next_offset:
                 stored = self._reader.find(offset)
+                if self.groups.are_in(stored):
+                    return False  # The next turn keeps track of groups.
             consumer = leases.consumers.current
             takes_run = backlog.key_order is not None and consumer.session.key_runs
             offered = lowest(bits, 1 if takes_run else records_max)
@@ -454,21 +534,25 @@ class LeaseScheduler:
         """Selections are applied after ranges, so they would get higher ids than the reserves."""
         if leases.consumers or leases.consumers.priority_min or leases.selected:
             return False
-        return not (self.isolation.is_active or self.backlog.suspects)
+        return not (self.isolation.is_active or self.backlog.suspects or self.groups.are_seen)
 
     def _reserve_ready(
         self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]]
     ) -> None:
-        """Stops at a record that is urgent or was delivered before, which waits for credit."""
+        """Leaves records that differ in priority, or were delivered before, to wait for credit."""
         ready = self.backlog.ready
-        while ready and reserves and not any(ready.records_by_priority):
+        while ready and reserves and len(ready.records_by_priority) == 1:
             row_id, bits, records_max = ready.next()
             row = self._queue.waiting[row_id]
             if row.history.delivery_count or not self.backlog.expiry.eligible(row_id, row):
                 return
             stored = self._reader.find(row.base_offset + first_bit(bits))
+            if self.groups.are_in(stored):
+                return
             offered = lowest(bits, records_max) & run_bits(0, stored.next_offset - row.base_offset)
-            leased = leases.lease_reserves(reserves, stored, row_id, row.base_offset, offered)
+            leased = leases.lease_reserves(
+                reserves, stored, row_id, row.base_offset, offered, row.history.priority
+            )
             if not leased:
                 return
             ready.take(row_id, leased)
@@ -480,11 +564,14 @@ class LeaseScheduler:
         """Reserves plain records from `position` on, and returns the offset after them."""
         if self._store.machine.compacted.above(position)[0]:
             return position
+        priority = self.backlog.classifier.plain_priority
         for stored in self._reader.scan(position):
             if stored.base_offset > position or self.backlog.classifier.is_needed_for(stored):
                 break
             offered = run_bits(0, stored.next_offset - position)
-            count = leases.lease_reserves(reserves, stored, 0, position, offered).bit_count()
+            count = leases.lease_reserves(
+                reserves, stored, 0, position, offered, priority
+            ).bit_count()
             position += count
             self.plan.plain_records -= count
             if position < stored.next_offset or not reserves:
@@ -530,6 +617,7 @@ class LeaseScheduler:
         queue, classifier, plan = self._queue, self.backlog.classifier, self.plan
         machine = self._store.machine
         position, end = queue.cursor, machine.stable_offset
+        terms = LeaseTerms(classifier.plain_priority)
         if queue.row_count >= QUEUE_ROWS_MAX:
             return position
         for stored in () if classifier.is_needed_at(position) else self._reader.scan(position):
@@ -538,9 +626,9 @@ class LeaseScheduler:
                 break
             while position < stored.next_offset and leases.is_open and not self.backlog.ready:
                 removed = machine.compacted.bits(position, stored.next_offset - position)
-                if not (count := leases.lease_new(stored, position, removed)):
+                if not (count := leases.lease_new(stored, position, removed, terms)):
                     if position == queue.cursor:  # in a row, an oversized record blocks no other
-                        plan.sorted.append(Sorting(position, 1, (RecordGroup(1),)))
+                        plan.sorted.append(Sorting(position, 1, (RecordGroup(1, terms.priority),)))
                     plan.is_partial = True
                     return position
                 position += count
@@ -588,9 +676,11 @@ class LeaseScheduler:
         if plan.damage is not None:
             return Supply()
         # A tenant's priorities must not attract credit away from the tenants of other partitions.
-        priority = 0 if settings.tenant_header else max(ready.records_by_priority, default=0)
+        plain = self.backlog.classifier.plain_priority if plan.plain_records else 0
+        priority = 0 if settings.tenant_header else max((plain, *ready.records_by_priority))
         if priority:
-            records = ready.records_by_priority[priority]
+            records = ready.records_by_priority.get(priority, 0)
+            records += plan.plain_records if plain == priority else 0
         else:
             records = ready.records + plan.plain_records
         return Supply(max(0, min(records, plan.capacity)), priority, plan.is_partial)

@@ -9,6 +9,7 @@ from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
+from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.partition.offset_bits import first_bit
 from node.partition.queues.queue import Queue
 
@@ -37,7 +38,10 @@ class IsolatedConsumers(Protocol):
 class SuspectPolicy:
     """Serves suspects first, except in every eighth turn, in case there is no other consumer."""
 
-    def __init__(self, queue: Queue, reader: BatchReader, isolation: IsolatedConsumers) -> None:
+    def __init__(
+        self, queue: Queue, reader: BatchReader, isolation: IsolatedConsumers, groups: GroupKeys
+    ) -> None:
+        self._groups = groups
         self._queue = queue
         self._reader = reader
         self._isolation = isolation
@@ -61,6 +65,8 @@ class SuspectPolicy:
                     return
                 if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
                     stored = self._reader.find(row.base_offset + place)
+                    if self._groups.are_in(stored):
+                        return  # The next turn waives isolation.
                     if leases.lease_to(consumer, stored, row_id, row, 1 << place):
                         suspects.take(row_id, 1 << place)
                         self._isolation.leased(consumer, now_ms)

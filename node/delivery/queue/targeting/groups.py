@@ -1,4 +1,4 @@
-"""Keeps the records of a key, which form a message group, with one session.
+"""Keeps the records of a message group with one session.
 
 Waiting records are not indexed in advance. A consumer examines those that are next in its lane, and
 parks the ones whose group it may not take. They then leave the ready records and appear in the lane
@@ -19,6 +19,7 @@ from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.policy import Invalidate
 from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.lane import Lane
 from node.delivery.selectors import closes_group
 from node.partition.offset_bits import lowest, offsets_of
@@ -75,6 +76,7 @@ class MessageGroups:
         self,
         queue: Queue,
         reader: BatchReader,
+        keys: GroupKeys,
         available: AvailableRows,
         invalidate: Invalidate,
         *,
@@ -87,6 +89,7 @@ class MessageGroups:
         self.is_held = False  # No group begins until older partitions are finished.
         self._queue = queue
         self._reader = reader
+        self._keys = keys
         self._available = available
         self._invalidate = invalidate
         self._is_owner = is_owner
@@ -229,7 +232,7 @@ class MessageGroups:
     def _keys_of(self, row: Row) -> dict[int, int]:
         by_key: dict[int, int] = {}
         for stored, bits in self._reader.split(row.base_offset, row.bits):
-            if self._reader.has_keys(stored):
+            if self._keys.are_in(stored):
                 for key, share in self._by_key(stored, row.base_offset, bits).items():
                     by_key[key] = by_key.get(key, 0) | share
         return by_key
@@ -237,7 +240,7 @@ class MessageGroups:
     def _by_key(self, stored: RecordRow, base_offset: int, bits: int) -> dict[int, int]:
         shift = base_offset - stored.base_offset
         places, by_key = offsets_of(shift, bits), dict[int, int]()
-        for place, key in zip(places, self._reader.keys(stored, places), strict=True):
+        for place, key in zip(places, self._keys.at(stored, places), strict=True):
             if key is not None:
                 by_key[key] = by_key.get(key, 0) | 1 << place - shift
         self._reader.budget.spend(RECORD_US * len(places))
@@ -382,7 +385,7 @@ class MessageGroups:
         With rivals it takes few new groups at a time, or the first large window would get them all.
         `may_begin` is called before the first new group.
         """
-        if not self._reader.has_keys(stored):
+        if not self._keys.are_in(stored):
             return offered, 0
         shift = self._available.rows[row_id].base_offset - stored.base_offset
         places = offsets_of(shift, lowest(offered, records_max + self._ahead))
@@ -390,7 +393,7 @@ class MessageGroups:
         new_max = min(new_max, GROUPS_MAX - len(self._groups) + len(self._idle))
         can_park = self._parked_bytes < PARKED_BYTES_MAX
         taken, new, refused = 0, set[int](), dict[Group, int]()
-        for place, key in zip(places, self._reader.keys(stored, places), strict=True):
+        for place, key in zip(places, self._keys.at(stored, places), strict=True):
             group = None if key is None else self._groups.get(key)
             if group is None and key is not None and self.is_held:
                 if self.is_full:
@@ -416,7 +419,7 @@ class MessageGroups:
 
     def leased(self, session: int, stored: RecordRow, row_id: int, row: Waiting, bits: int) -> None:
         """Gives the session the groups of a lease that is being planned."""
-        if not self._reader.has_keys(stored):
+        if not self._keys.are_in(stored):
             return
         by_key = self._by_key(stored, row.base_offset, bits)
         for key, own in by_key.items():
@@ -429,7 +432,7 @@ class MessageGroups:
 
     def hold_up(self, stored: RecordRow, offset: int) -> bool:
         """Blocks the group of a record that is too large for its consumer, if it has a group."""
-        (key,) = self._reader.keys(stored, [offset - stored.base_offset])
+        (key,) = self._keys.at(stored, [offset - stored.base_offset])
         if key is None:
             return False
         self._block(group := self._group(key), self._oversized)

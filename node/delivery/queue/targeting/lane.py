@@ -6,8 +6,9 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import islice
 
+from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.delivery.queue.targeting.available import AvailableRows
-from node.partition.offset_bits import first_bit
+from node.partition.offset_bits import first_bit, lowest
 
 _STALE_MAX = 1_000
 _COUNTED_ROWS_MAX = 32
@@ -96,3 +97,26 @@ class Lane:
     @property
     def has_many_rows(self) -> bool:
         return len(self._queued) >= _COUNTED_ROWS_MAX
+
+
+class FairLane:
+    """Offers the ready records as a Lane does, but those of the tenant whose turn it is."""
+
+    def __init__(self, available: AvailableRows, ready: ReadyRows) -> None:
+        self._available = available
+        self._ready = ready
+
+    def head(self) -> Head | None:
+        if not self._ready:
+            return None
+        row_id, bits, _ = self._ready.next()
+        row = self._available.rows[row_id]
+        return -row.history.priority, row.base_offset + first_bit(bits), row_id
+
+    def visible(self, _row_id: int) -> int:
+        """Returns the records of the head's row that come before those of all other rows."""
+        _, bits, records_max = self._ready.next()
+        return lowest(bits, records_max)
+
+    def head_besides(self, _row_id: int) -> None:
+        return None

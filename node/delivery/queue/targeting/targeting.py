@@ -5,7 +5,7 @@ available records ─► SelectorScan ─► matches ─┐
         └─► ready records ────────────────────┤            │
                           a session's lane ───┘ ◄── park ──┘
 
-A queue with neither never builds any of this.
+A queue builds none of this until it meets a selector or a group.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 
@@ -25,8 +25,9 @@ from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
 from node.delivery.queue.targeting.available import AvailableRows
+from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.groups import MessageGroups
-from node.delivery.queue.targeting.lane import Head, Lane
+from node.delivery.queue.targeting.lane import FairLane, Head, Lane
 from node.delivery.queue.targeting.scan import SelectorScan, records_from
 from node.log.read.request import ReceiveLimits
 from node.partition.offset_bits import first_bit, lowest, run_bits
@@ -40,6 +41,9 @@ _SHARED_OFFSETS_MAX = 64
 _RUNS_ON_S, _KEPT_S = 5.0, 60.0
 # Selectors for one reply never come back, so only a few scans are kept, and no short ones.
 _KEPT_MAX, _KEPT_EVALUATIONS_MIN = 64, 1_000
+# New groups wait this long for the consumers of shared sessions to get their own, and then for
+# their credit, which travels separately.
+_MOVE_S, _CREDIT_S = 1.0, 0.02
 
 _ScanKey = tuple[str, ReceiveLimits]
 
@@ -57,8 +61,8 @@ class Targeting:
         queue: Queue,
         reader: BatchReader,
         backlog: BacklogIndex,
+        keys: GroupKeys,
         *,
-        has_groups: bool,
         is_owner: Callable[[int], bool],
     ) -> None:
         self.scans: dict[_ScanKey, SelectorScan] = {}
@@ -66,14 +70,15 @@ class Targeting:
         self.is_searching = False  # The latest turn ran out of time before it had seen all records.
         self._queue = queue
         self._reader = reader
-        self._has_groups = has_groups
+        self._keys = keys
         self._is_owner = is_owner
         self._consumers: dict[int, AttachedConsumer] = {}  # by session
         self._scan_of: dict[int, SelectorScan] = {}  # by session
         self._offered: dict[AttachedConsumer, None] = {}
         self._running: list[SelectorScan] = []  # in this turn
         self._steps = 0
-        self._has_seen_keys = False
+        self._moving: list[int] = []  # the shared sessions that the first group has found
+        self._moving_until = 0.0
         self._scanned_at: float | None = None  # None while no scan needs the available records
         self.follow(backlog)
 
@@ -83,12 +88,16 @@ class Targeting:
         self._searched_to = 0  # where the available records ended in the latest search
         self._available = available = AvailableRows(self._row_changed)
         self._common = Lane(available, backlog.ready.bits_of)  # only with groups
+        self._fair = FairLane(available, backlog.ready)  # only with groups and tenants
         for scan in self.scans.values():
             scan.restart(available)
-        if self._has_groups:
+        if self._keys.are_seen:
+            if self.groups is None:
+                self._end_sharing()
             self.groups = MessageGroups(
                 self._queue,
                 self._reader,
+                self._keys,
                 available,
                 backlog.invalidate,
                 is_owner=self._is_owner,
@@ -97,9 +106,28 @@ class Targeting:
         if self.is_in_use:
             backlog.publish_to(available, self.groups)
 
+    def _end_sharing(self) -> None:
+        self._moving = [n for n, one in self._consumers.items() if one.session.avoids_groups]
+        self._moving_until = asyncio.get_running_loop().time() + _MOVE_S
+        for consumer in self._consumers.values():
+            consumer.note_groups()
+
+    def _have_moved(self) -> bool:
+        now = asyncio.get_running_loop().time()
+        if not any(map(self._is_owner, self._moving)):
+            self._moving_until = min(self._moving_until, now + _CREDIT_S)
+            if all(one.records_left for one in self._consumers.values() if one.is_active):
+                return True
+        return now >= self._moving_until
+
+    @property
+    def awaits_moves(self) -> bool:
+        """Whether no group may begin, because the first consumer to move would get them all."""
+        return bool(self._moving)
+
     @property
     def is_in_use(self) -> bool:
-        return self._has_groups or self._scanned_at is not None
+        return self.groups is not None or self._scanned_at is not None
 
     @property
     def is_selecting(self) -> bool:
@@ -137,10 +165,9 @@ class Targeting:
         """Notes that the consumer's session is open."""
         if consumer.selector:
             self._scan_of[consumer.number] = self.scans[consumer.selector, consumer.limits]
+        self._consumers[consumer.number] = consumer
         if self.groups is not None:
-            self._consumers[consumer.number] = consumer
-            if self._has_seen_keys:
-                consumer.note_groups()
+            consumer.note_groups()
             if (lane := self.groups.lanes.get(consumer.number)) is not None:
                 for row_id in list(lane.bits):  # It may have come back with another selector.
                     lane.queue(row_id)
@@ -198,6 +225,8 @@ class Targeting:
     def begin_turn(self) -> None:
         """Finds the active scans, and discards those that have been idle too long."""
         self.is_searching = False
+        if self._moving and self._have_moved():
+            self._moving = []
         if self._scanned_at is None:
             return
         now, self._running, kept = asyncio.get_running_loop().time(), [], 0
@@ -216,7 +245,7 @@ class Targeting:
                 self._running.append(scan)
         if self.is_selecting:
             self._backlog.classifier.require(self._reader.store.machine.stable_offset)
-        elif not (self.scans or self._has_groups) and now >= self._scanned_at + _KEPT_S:
+        elif not (self.scans or self._keys.are_seen) and now >= self._scanned_at + _KEPT_S:
             self._scanned_at = None
             self._backlog.publish_to(None, None)
             self.follow(self._backlog)
@@ -321,12 +350,14 @@ class Targeting:
                     found[self._consumers[session]] = None
         return found
 
-    def _lanes(self, consumer: AttachedConsumer) -> list[Lane]:
+    def _lanes(self, consumer: AttachedConsumer) -> Sequence[Lane | FairLane]:
+        """Parked records are merged by offset even with tenants, so that none overtakes a retry."""
         scan = self._scan_of.get(consumer.number)
-        lanes = [self._common if scan is None else scan.matches]
-        if self.groups is not None and consumer.number in self.groups.lanes:
-            lanes.append(self.groups.lanes[consumer.number])
-        return lanes
+        shared = self._common if scan is None else scan.matches
+        own = None if self.groups is None else self.groups.lanes.get(consumer.number)
+        if own is not None and own.head() is not None:
+            return shared, own
+        return (self._fair if scan is None and self._keys.settings.tenant_header else shared,)
 
     def _next(self, consumer: AttachedConsumer) -> Head | None:
         head = min(filter(None, (lane.head() for lane in self._lanes(consumer))), default=None)
@@ -345,23 +376,20 @@ class Targeting:
         row, stored = self._available.rows[row_id], self._reader.find(head[1])
         if not backlog.expiry.eligible(row_id, row):
             return False  # The expiry's timers are behind, and ask for another turn.
-        if groups is not None and not self._has_seen_keys and self._reader.has_keys(stored):
-            self._has_seen_keys = True
-            for one in self._consumers.values():
-                one.note_groups()
-            return True
+        if groups is None and self._keys.are_in(stored):
+            return False  # The next turn keeps track of groups.
+        is_fair = self._lanes(consumer)[0] is self._fair
         in_batch = run_bits(0, stored.next_offset - row.base_offset)
         offered = self._offer(consumer, head, row) & in_batch
         if scan is not None and len(scan.consumers) > 1:
-            if scan not in shares:
-                weight = sum(one.weight for one in scan.consumers if one.records_left > 0)
-                shares[scan] = max(1, -(-scan.matches.count() // weight))
-            offered = lowest(offered, shares[scan] * consumer.weight)
+            offered = lowest(offered, _share_of(scan, shares) * consumer.weight)
         if groups is not None:
             owner = consumer
 
             def may_begin() -> bool:
                 nonlocal owner
+                if self._moving:
+                    return False
                 owner = self._with_fewest_groups(consumer, leases.consumers, groups)
                 return owner is consumer
 
@@ -382,6 +410,8 @@ class Targeting:
         if leased := leases.lease_to(consumer, stored, row_id, row, offered):
             if groups is not None:
                 groups.leased(consumer.number, stored, row_id, row, leased)
+            if is_fair:
+                backlog.ready.take(row_id, leased)
             backlog.withhold(row_id, leased)
         else:
             self._set_aside(consumer, leases, stored, row_id, first_bit(offered))
@@ -440,3 +470,11 @@ class Targeting:
         else:
             backlog.oversized.add(row_id, place, leases.consumers)
             backlog.ready.withhold(row_id, 1 << place)
+
+
+def _share_of(scan: SelectorScan, shares: dict[SelectorScan, int]) -> int:
+    """Returns how many of a scan's matches each of its consumers may take at a time."""
+    if scan not in shares:
+        weight = sum(one.weight for one in scan.consumers if one.records_left > 0)
+        shares[scan] = max(1, -(-scan.matches.count() // weight))
+    return shares[scan]

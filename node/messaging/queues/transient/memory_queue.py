@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 
 from node.base.counters import NodeCounters
 from node.base.filters.records import record_predicate
+from node.base.records.groups import GROUP_HEADER_BYTES, group_of
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.rotation import ReceiverRotation
 from node.delivery.push.source import (
@@ -169,6 +170,8 @@ class InMemoryQueue:
             return None
         if record.delay_ms > 0:
             return self._delay(data, now + record.delay_ms / 1000, is_committed)
+        if self._targeted is None and self._has_group(record, data):
+            self._targeted = self._begin_targeting()
         body_bytes = 0 if self._bytes_max == inf else len(record.value)
         receiver = None
         # A message that goes straight to a consumer never counts towards the length.
@@ -199,6 +202,11 @@ class InMemoryQueue:
             self._ready.push_spilled(message, message.page)
         self._advance(now)
         return None
+
+    def _has_group(self, record: Record, data: bytes) -> bool:
+        if not (record.HasField("key") or GROUP_HEADER_BYTES in data):  # This saves a search.
+            return False
+        return group_of(record, by_key=self.config.message_groups) is not None
 
     def purge(self) -> int:
         """Discards the ready messages, and returns their number."""
@@ -243,7 +251,7 @@ class InMemoryQueue:
         if self._consumers and (is_exclusive or self._has_exclusive_consumer):
             raise ConsumerConflict
         self._has_exclusive_consumer = is_exclusive
-        if self._targeted is None and (options != NO_OPTIONS or self.config.message_groups):
+        if self._targeted is None and (options.selector or options.takes_over):
             self._targeted = self._begin_targeting()
         if self._targeted is not None:
             self._targeted.add(receiver, options)
@@ -255,7 +263,7 @@ class InMemoryQueue:
             self._ready,
             self._load,
             self._host.budget.work,
-            has_groups=self.config.message_groups,
+            groups_by_key=self.config.message_groups,
             is_single_active=self.config.single_active_consumer,
         )
         awake = self._consumers.put_to_sleep()

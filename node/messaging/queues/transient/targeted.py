@@ -9,6 +9,7 @@ from heapq import heappop, heappush, heapreplace
 
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector, compile_selector
+from node.base.records.groups import group_of
 from node.base.work.budget import BYTES_PER_US, WorkBudget
 from node.delivery.push.source import ConsumerOptions, PushReceiver
 from node.delivery.queue.targeting.equality_index import EqualityIndex, IndexedSelector
@@ -65,12 +66,12 @@ class TargetedConsumers:
         load: Callable[[SpillPage], None],
         work: WorkBudget,
         *,
-        has_groups: bool,
+        groups_by_key: bool,
         is_single_active: bool,
     ) -> None:
         self._ready = ready
         self._load = load
-        self._has_groups = has_groups
+        self._by_key = groups_by_key
         self._is_single_active = is_single_active
         self._consumers: dict[PushReceiver, _Consumer] = {}  # oldest first
         self._turns: list[_Consumer] = []  # by descending priority, and then in turn
@@ -136,8 +137,7 @@ class TargetedConsumers:
         consumer = self._consumers[receiver]
         self._turns.remove(consumer)
         self._queue_up(consumer)
-        key = record.key if self._has_groups and record.HasField("key") else None
-        if key is not None:
+        if (key := group_of(record, by_key=self._by_key)) is not None:
             consumer.groups += key not in self._groups
             group = self._groups.setdefault(key, _Group(consumer))
             self._groups.move_to_end(key)
@@ -172,7 +172,7 @@ class TargetedConsumers:
 
     def _owner(self, finder: _Consumer, record: Record) -> _Consumer:
         """Gives a new group to the consumer with the fewest among those that could take it now."""
-        if not (self._has_groups and record.HasField("key")) or record.key in self._groups:
+        if (key := group_of(record, by_key=self._by_key)) is None or key in self._groups:
             return finder
         self._work.spend(len(self._turns))
         rivals = (
@@ -262,7 +262,8 @@ class TargetedConsumers:
             self._work.spend(values.spent_us)
             if not is_selected:
                 return False
-        group = self._groups.get(record.key) if record.HasField("key") else None
+        key = group_of(record, by_key=self._by_key) if self._groups else None
+        group = None if key is None else self._groups.get(key)
         if group is None or group.owner is consumer:
             return True
         group.was_refused = True

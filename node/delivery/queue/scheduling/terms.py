@@ -1,0 +1,56 @@
+"""Finds the priority and the expiry that all records of a batch share.
+
+Such a batch can be leased from the cursor, because its leases carry these terms in place of a row.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from node.base.records.ingest import ADAPTED_PRIORITY_MAX, FEATURES
+from node.delivery.queue.scheduling.delay import wall_times_ms
+from node.delivery.queue.scheduling.expiry import declared_expiries_ms
+from node.partition.commands import ADDRESSED, Append
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.v1.command_pb2 import Columns
+
+
+class LeaseTerms(NamedTuple):
+    priority: int = 0
+    expires_at_ms: int = 0
+
+
+NO_TERMS = LeaseTerms()
+
+
+def priority_max(settings: QueueSettings) -> int:
+    """Returns the highest priority that the queue distinguishes."""
+    if settings.ordered_by_key:
+        return 0
+    return ADAPTED_PRIORITY_MAX if settings.rules is None else settings.rules.priority_max
+
+
+def priority_range(batch_features: int, columns: bytes, settings: QueueSettings) -> tuple[int, int]:
+    """Returns the lowest and the highest priority that a batch's records have in the queue."""
+    if not (batch_features & FEATURES["priority"] and (most := priority_max(settings))):
+        return 0, 0
+    priorities = set(Columns.FromString(columns).priorities) or {0}
+    return min(*priorities, most), min(max(priorities), most)
+
+
+def terms_of(append: Append, priority: int, settings: QueueSettings) -> LeaseTerms | None:
+    """Returns the terms of a stamped batch whose records have this priority. Returns None unless
+    they are all due, unexpired and alike."""
+    if append.features & (FEATURES["delay"] | ADDRESSED):
+        return None
+    rules, now_ms = settings.rules, append.stamp.wall_time_ms
+    queue_ttl_ms = None if rules is None else rules.message_ttl_ms
+    if queue_ttl_ms is None and not append.features & FEATURES["ttl"]:
+        return LeaseTerms(priority) if priority else NO_TERMS
+    columns = Columns.FromString(append.columns)
+    at_ms, after_ms = columns.expires_at_ms, columns.ttl_ms
+    if len(set(at_ms)) > 1 or len(set(after_ms)) > 1 or (at_ms and at_ms[0] <= now_ms):
+        return None
+    if rules is None:
+        return LeaseTerms(priority, *wall_times_ms(now_ms, at_ms, after_ms, [0]))
+    return LeaseTerms(priority, *declared_expiries_ms(now_ms, columns, [0], queue_ttl_ms))

@@ -1,0 +1,64 @@
+"""Finds the message groups of a queue's records, and notices the first one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from zlib import crc32
+
+from node.base.records.groups import GROUPED, group_of
+from node.base.work.budget import BYTES_PER_US
+from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
+from node.log.produce.overflow import records_in
+from node.partition.commands import Append
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.store import row_features
+from node.store.storage.record_index import RecordRow
+
+
+class GroupKeys:
+    """Decides which records have a group. The owner keeps `settings` current.
+
+    A leader keeps no state for groups until they `are_seen`. It asks `are_in` before it leases from
+    a batch, so it never leases a record of a group without that state.
+    """
+
+    def __init__(self, reader: BatchReader, settings: QueueSettings) -> None:
+        self.settings = settings
+        self.are_seen = False
+        self._reader = reader
+
+    def are_in(self, stored: RecordRow) -> bool:
+        """Returns whether a record of the batch has a group. Raises as BatchReader does."""
+        reader = self._reader
+        is_found = self.settings.message_groups and reader.has_keys(stored)
+        if not is_found and row_features(stored) & GROUPED and self._follows_names:
+            is_found = reader.names_groups(stored)
+        self.are_seen |= is_found
+        return is_found
+
+    def may_be_in(self, append: Append) -> bool:
+        """Returns False if no record of a batch that is not stored yet has a group."""
+        if append.features & GROUPED and self._follows_names:
+            return True
+        if not self.settings.message_groups:
+            return False
+        self._reader.budget.spend(len(append.batch) // BYTES_PER_US + append.record_count // 8)
+        return any(record.HasField("key") for record in records_in(append))
+
+    def at(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
+        """Returns the crc32 of the group at each ascending place of a batch that has groups."""
+        reader, by_key = self._reader, self.settings.message_groups
+        if not row_features(stored) & GROUPED:
+            return reader.keys(stored, places) if by_key else [None] * len(places)
+        reader.budget.spend(HEADERS_US * len(places))
+        records = reader.records(stored)
+        groups = (group_of(records[place], by_key=by_key) for place in places)
+        return [None if group is None else crc32(group) for group in groups]
+
+    @property
+    def _follows_names(self) -> bool:
+        """Key order and a single active consumer already keep a group with one consumer."""
+        settings = self.settings
+        if settings.message_groups or self.are_seen:
+            return True
+        return not (settings.ordered_by_key or settings.single_active_consumer)
