@@ -72,7 +72,7 @@ class ConsumerStream:
         self._partitions = partitions
         self._lacks_leader = lacks_leader
         self._failing: dict[int, bool] = {}  # partitions with an error; True for a warning
-        self._out: deque[wire.ConsumeResponse] = deque()
+        self._out: deque[tuple[wire.ConsumeResponse, int]] = deque()  # with the bytes of its batch
         self._out_bytes = self._out_messages = 0
         self._refused: RequestRefused | None = None
         self._ignores_errors = self._has_ended = False
@@ -92,18 +92,42 @@ class ConsumerStream:
 
     def send(self, **event: Any) -> None:
         response = wire.ConsumeResponse(**event)
-        if self._out and "delivery" in event and self._out[-1].HasField("settled"):
-            limit = self._attach_within_bytes
-            is_single = limit and not self._out[-1].more_settled
-            if is_single and self._out[-1].ByteSize() + response.ByteSize() <= limit:
-                self._count(self._out[-1], -1)
-                response.attached_settled.CopyFrom(self._out.pop().settled)
-        self._count(response, 1)
-        self._out.append(response)
+        self._append(response, len(response.delivery.batch))
+
+    def send_delivery(self, delivery: wire.Delivery) -> None:
+        """Sends a lease, together with answers that are deferred or have not been written yet."""
+        response = wire.ConsumeResponse()
+        response.delivery.CopyFrom(delivery)
+        if answers := self.answers.for_delivery():
+            if not self._attach(answers, response):
+                for settled in answers:
+                    self._send_settled(settled)
+        elif self._out and self.attaches_settled:
+            last, _ = self._out[-1]
+            is_single = last.HasField("settled") and not last.more_settled
+            if is_single and self._attach([last.settled], response):
+                self._out.pop()
+                self._out_messages -= 1
+        self._append(response, len(delivery.batch))
+
+    def _attach(self, answers: list[pb.Settled], response: wire.ConsumeResponse) -> bool:
+        """Returns False, and leaves the response as it was, if it would be too large."""
+        response.attached_settled.CopyFrom(answers[0])
+        for settled in answers[1:]:
+            response.more_settled.add().CopyFrom(settled)
+        if not (fits := response.ByteSize() <= self._attach_within_bytes):
+            response.ClearField("attached_settled")
+            response.ClearField("more_settled")
+        return fits
+
+    def _append(self, response: wire.ConsumeResponse, size: int) -> None:
+        self._out_bytes += size
+        self._out_messages += not size
+        self._out.append((response, size))
         self._woken.set()
 
     def _send_settled(self, settled: pb.Settled) -> None:
-        last = self._out[-1] if self._merges_settled and self._out else None
+        last = self._out[-1][0] if self._merges_settled and self._out else None
         if (
             last is not None
             and last.HasField("settled")
@@ -147,11 +171,6 @@ class ConsumerStream:
         while self._out_messages > _OUT_MESSAGES_MAX:
             self._written.clear()
             await self._written.wait()
-
-    def _count(self, response: wire.ConsumeResponse, times: int) -> None:
-        size = len(response.delivery.batch)
-        self._out_bytes += times * size
-        self._out_messages += 0 if size else times
 
     # --- ending, heartbeats and writing ----------------------------------------------------------
 
@@ -214,8 +233,9 @@ class ConsumerStream:
         """Returns when the stream ends, or raises the error that ends it."""
         while True:
             while self._out:
-                response = self._out.popleft()
-                self._count(response, -1)
+                response, size = self._out.popleft()
+                self._out_bytes -= size
+                self._out_messages -= not size
                 self._written.set()
                 self._is_silent = False
                 await self._write(response)

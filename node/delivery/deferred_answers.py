@@ -9,8 +9,9 @@ from collections.abc import Callable
 
 from quorumq.v1 import messaging_pb2 as pb
 
-DEFER_S = 0.03
-_DEFERRED_MAX = 3  # A larger group of answers is worth a message of its own.
+DEFER_S = 0.02
+_DEFERRED_MAX = 6  # A larger group of answers is worth a message of its own.
+_CARRIED_MAX = 24  # by one delivery, if it can carry several
 _OVERLAP_S = 1.0
 _PAUSE_S = 2.0
 
@@ -25,6 +26,7 @@ class DeferredAnswers:
     """
 
     def __init__(self, send: Callable[[pb.Settled], None]) -> None:
+        self.shares_delivery = False  # One delivery can carry several answers.
         self._send = send
         self._answers: deque[tuple[float, pb.Settled]] = deque()  # with the time of arrival
         self._has_job = False
@@ -38,11 +40,16 @@ class DeferredAnswers:
         if has_unanswered or self._answers:
             self._overlaps_until = self._loop.time() + _OVERLAP_S
 
+    def expect_delivery(self) -> None:
+        """Notes that the acknowledgement has taken a lease, which is about to be sent."""
+        self._has_job = True
+
     def add(self, settled: pb.Settled) -> None:
         """Sends the answer now or later, but never before an earlier one."""
         now = self._loop.time()
         may_wait = self._has_job and self._paused_until <= now < self._overlaps_until
-        if may_wait and len(self._answers) < _DEFERRED_MAX:
+        limit = _CARRIED_MAX if self.shares_delivery else _DEFERRED_MAX
+        if may_wait and len(self._answers) < limit:
             self._answers.append((now, settled))
             if self._timer is None:
                 self._timer = self._loop.call_later(DEFER_S, self._expire, now)
@@ -50,11 +57,12 @@ class DeferredAnswers:
             self._send_all()
             self._send(settled)
 
-    def before_delivery(self) -> None:
-        """Sends the oldest answer, because a delivery can carry one."""
+    def for_delivery(self) -> list[pb.Settled]:
+        """Returns the answers that the caller must send with a delivery."""
         self._has_job, self._delivered_at = True, self._loop.time()
-        if self._answers:
-            self._send(self._answers.popleft()[1])
+        if not (answers := self._answers):
+            return []
+        return [answers.popleft()[1] for _ in range(len(answers) if self.shares_delivery else 1)]
 
     def interrupt(self) -> None:
         """Sends all answers, and defers none until acknowledgements overlap again."""

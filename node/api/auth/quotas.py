@@ -100,6 +100,9 @@ class PrincipalQuotas:
     def limits(self, principal: Principal, traffic: Traffic) -> bool:
         return self._limit(principal, traffic) > 0
 
+    def limits_connections(self, principal: Principal) -> bool:
+        return self._limit(principal, "connections_max") > 0
+
     def pauses(self, principal: Principal, traffic: Traffic, size: int) -> Iterator[float]:
         """Charges `size`, and yields the seconds to sleep until the quota covers earlier traffic.
 

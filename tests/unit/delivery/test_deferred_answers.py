@@ -19,7 +19,7 @@ class Answers(DeferredAnswers):
 
     def next_job(self, *, overlaps: bool = True) -> None:
         self.acknowledged(has_unanswered=overlaps)
-        self.before_delivery()
+        self.sent += [carried.settle_id for carried in self.for_delivery()]
 
     def answer(self, *settle_ids: int) -> None:
         for settle_id in settle_ids:
@@ -39,10 +39,22 @@ def test_each_delivery_carries_one_answer_and_a_large_group_leaves_at_once() -> 
         answers.answer(1, 2)
         assert answers.sent == []
         answers.next_job(overlaps=False)
-        answers.answer(3, 4)
+        answers.answer(3, 4, 5, 6, 7)
         assert answers.sent == [1]
-        answers.answer(5)
-        assert answers.sent == [1, 2, 3, 4, 5]
+        answers.answer(8)
+        assert answers.sent == [1, 2, 3, 4, 5, 6, 7, 8]
+
+    play(scenario)
+
+
+def test_one_delivery_carries_all_answers_if_the_consumer_accepts_that() -> None:
+    async def scenario(answers: Answers) -> None:
+        answers.shares_delivery = True
+        answers.next_job()
+        answers.answer(*range(10))
+        assert answers.sent == []
+        answers.next_job()
+        assert answers.sent == list(range(10))
 
     play(scenario)
 
@@ -54,6 +66,17 @@ def test_a_consumer_that_awaits_each_answer_or_has_no_job_is_answered_at_once() 
         answers.acknowledged(has_unanswered=True)
         answers.answer(2)
         assert answers.sent == [1, 2]
+
+    play(scenario)
+
+
+def test_an_answer_waits_for_a_delivery_that_is_about_to_be_sent() -> None:
+    async def scenario(answers: Answers) -> None:
+        answers.acknowledged(has_unanswered=True)
+        answers.expect_delivery()
+        answers.answer(1)
+        assert answers.sent == []
+        assert answers.for_delivery() == [pb.Settled(settle_id=1)]
 
     play(scenario)
 

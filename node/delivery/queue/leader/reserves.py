@@ -71,7 +71,7 @@ class LeaseReserves(LeaderPart):
         reserve = consumer.reserve
         if reserve is None or not self._has_next(reserve, consumer):
             return False
-        records = reserve.replace(self._queue.leases, settled)
+        records = reserve.replace(self._queue.leases, settled[:])  # A list is faster.
         while records:
             reserve.waiting_time.taken += 1
             has_room = consumer.replace(*reserve.leases.popleft())
@@ -92,7 +92,7 @@ class LeaseReserves(LeaderPart):
         if not reserve.pipeline.has_room(len(reserve.replaced), self._loop.time()):
             return False
         if (
-            4 * len(reserve.leases) < reserve.ahead.records
+            4 * len(reserve.leases) < reserve.size
             and not reserve.proposed
             and self._scheduler.supply.records
         ):
@@ -217,7 +217,7 @@ class LeaseReserves(LeaderPart):
         for number, reserve in list(self._reserves.items()):
             consumer, had_acks = self._consumer_of(reserve), reserve.ahead.acks > 0
             is_wanted = consumer is not None and self._is_wanted(consumer)
-            reserve.ahead.tick(RESERVE_RECORDS_MAX if is_wanted else 0)
+            reserve.tick(RESERVE_RECORDS_MAX if is_wanted else 0)
             reserve.inherited_ticks = max(0, reserve.inherited_ticks - 1) if reserve.leases else 0
             if reserve.waiting_time.tick(len(reserve.leases)) and not reserve.inherited_ticks:
                 self.give_back(number)

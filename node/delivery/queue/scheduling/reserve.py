@@ -11,7 +11,7 @@ from node.partition.queues.rows import Lease, within
 RESERVE_RECORDS_MAX = 64
 # Many workers with small windows share each Raft round, so each of them starts at a low rate.
 _ACKS_PER_TICK_MIN = 2
-ACK_LINGER_S = 0.02
+ACK_LINGER_S = 0.03
 _UNANSWERED_MAX = 24  # The Python client stops at 32.
 _RETRY_S_MIN, _RETRY_S_MAX = 0.2, 10.0
 _OVERLAP_S = 0.2
@@ -22,26 +22,31 @@ class AckPipeline:
 
     That is one if the program awaits each result, and otherwise depends on the client library. The
     guess is tried again ever less often, because a wrong one delays the consumer once. A pause is
-    not taken for waiting if the consumer has just shown that it allows more.
+    not taken for waiting if the consumer has just shown that it allows more, or if its jobs take
+    about that long.
     """
 
     def __init__(self) -> None:
         self._depth = _UNANSWERED_MAX
         self._acked_at = self._retry_at = 0.0
         self._retry_s = _RETRY_S_MIN
+        self._job_s = 0.0  # between the last two acknowledgements, if no answer came between them
         self._peak, self._peak_until = 0, 0.0  # the most that were recently unanswered
 
     def has_room(self, unanswered: int, now: float) -> bool:
         """Notes an acknowledgement, and returns whether another is likely to follow unanswered."""
+        self._job_s = now - self._acked_at if unanswered > 1 else 0.0
         self._acked_at = now
         if unanswered >= self._peak or now >= self._peak_until:
             self._peak, self._peak_until = unanswered, now + _OVERLAP_S
-        self._depth = _UNANSWERED_MAX if now >= self._retry_at else max(self._depth, unanswered)
+        if now >= self._retry_at or unanswered > self._depth:
+            self._depth = _UNANSWERED_MAX
         return unanswered < min(self._depth, _UNANSWERED_MAX)
 
     def lingered(self, unanswered: int, now: float) -> None:
         """Notes that these acknowledgements have waited for as long as they may."""
-        if self._acked_at > now - ACK_LINGER_S / 2 or unanswered < self._peak:
+        is_silent = now - self._acked_at >= max(ACK_LINGER_S / 2, 2 * self._job_s)
+        if not is_silent or unanswered < self._peak:
             self._retry_s = _RETRY_S_MIN
         else:
             self._depth, self._retry_at = unanswered, now + self._retry_s
@@ -67,14 +72,29 @@ class Reserve:
         self.is_returning = False
         self.inherited_ticks = 0  # for which leases of an earlier leader may still wait for credit
         self.pipeline = AckPipeline()
+        self._acks_before = self._paced = 0
 
     @property
     def is_in_use(self) -> bool:
         return bool(self.leases or self.proposed or self.is_returning)
 
     @property
+    def size(self) -> int:
+        """How many records it should hold."""
+        least = self.ahead.records
+        return least and max(least, self._paced)
+
+    @property
     def missing(self) -> int:
-        return self.ahead.records - len(self.leases) - len(self.proposed)
+        return self.size - len(self.leases) - len(self.proposed)
+
+    def tick(self, records_max: int) -> None:
+        """Sizes it for one and a half ticks. It must last while acknowledgements linger and for
+        the Raft round that refills it, but records that wait for two ticks are given back."""
+        acks, before = self.ahead.acks, self._acks_before
+        self.ahead.tick(records_max)
+        self._paced = min(3 * (acks + before) // 4, 3 * self.ahead.records, records_max)
+        self._acks_before = acks
 
     def replace(self, leases: Mapping[int, Lease], settled: Sequence[int]) -> int:
         """Notes a `settled` column, and returns how many records it frees for the first time."""

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Protocol, Self
 
 from cluster.tasks import TaskGroup
@@ -51,6 +52,28 @@ class NodeLink:
         else:
             self._requests.append(pb.ConsumeLinkRequest(**request))
             self._woken.set()
+
+    def acknowledge(
+        self,
+        partition: int,
+        number: int,
+        request: pb.SettleRequest,
+        renews_credit: bool,
+        answer: Callable[[int, int, bytes], None],
+    ) -> bool:
+        """Sends a LinkAck, and returns whether a delivery is known to follow at once.
+
+        A leader on this node passes the fields of the result to `answer` instead of responding,
+        which saves four messages for each job.
+        """
+        if self._local is not None:
+            answered = partial(answer, partition, number)
+            return self._local.acknowledge(partition, request, renews_credit, answered)
+        ack = pb.LinkAck(
+            partition=partition, number=number, request=request, renews_credit=renews_credit
+        )
+        self.send(ack=ack)
+        return False
 
     async def run(self) -> None:
         """Returns when the stream ends."""

@@ -36,6 +36,7 @@ from node.delivery.queue.session.settlements import (
     SettlementForwarder,
     SettlementPlan,
     plan_settlements,
+    plan_single_ack,
 )
 from node.delivery.queue.session.window import CreditWindow
 from node.store.metadata.partition_router import PartitionRouter
@@ -104,6 +105,7 @@ class ConsumeSession:
         self._topic = topic
         self._consumer = consumer
         self._stream = stream
+        stream.answers.shares_delivery = opened.accept_more_attached
         is_new = not opened.HasField("session_id")
         self._window = CreditWindow(
             opened.window_records,
@@ -252,9 +254,10 @@ class ConsumeSession:
         match request.WhichOneof("command"):
             case "settle":
                 settle = request.settle
-                while len(self._settles) >= SETTLES_MAX or self._must_wait(settle):
-                    await self._next_answer()
-                self._settle(settle)
+                if not self._settle_single_ack(settle):
+                    while len(self._settles) >= SETTLES_MAX or self._must_wait(settle):
+                        await self._next_answer()
+                    self._settle(settle)
                 await self._stream.until_responses_drain()
             case "set_window":
                 self._window.records = checked_window(request.set_window.window_records)
@@ -295,11 +298,25 @@ class ConsumeSession:
         subscription_id = self._consumer.subscription_id
         plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
         is_ack = not delay_s and all(one.HasField("ack") for one in settle.settlements)
+        self._note_settle(is_ack)
+        self._send(settle, plan, is_ack=is_ack, delay_s=delay_s)
+
+    def _settle_single_ack(self, settle: pb.Settle) -> bool:
+        """Returns False if the request is of another kind, or has to wait."""
+        if len(self._settles) >= SETTLES_MAX:
+            return False
+        subscription_id, answer = self._consumer.subscription_id, self._stream.answers.add
+        if (plan := plan_single_ack(self._topic, subscription_id, settle, answer)) is None:
+            return False
+        self._note_settle(is_ack=True)
+        self._send(settle, plan, is_ack=True)
+        return True
+
+    def _note_settle(self, is_ack: bool) -> None:
         if is_ack and self._window.records == 1 and self._stream.attaches_settled:
             self._stream.answers.acknowledged(has_unanswered=bool(self._settles))
         else:
             self._stream.answers.interrupt()
-        self._send(settle, plan, is_ack=is_ack, delay_s=delay_s)
 
     def _send(
         self, settle: pb.Settle, plan: SettlementPlan, *, is_ack: bool, delay_s: float = 0
@@ -310,22 +327,21 @@ class ConsumeSession:
             plan.interrupt()
         number = self._last_settle = self._last_settle + 1
         self._settles[number] = settle
-        attached = self._window.credits
-        if not is_ack or not all(
-            len(rounds) == 1 and partition in attached and attached[partition].state.is_pooled
-            for partition, rounds in plan.rounds.items()
-        ):
+        if not (is_ack and self._fits_links(plan)):
             self._tasks.start(self._forward(number, plan, delay_s), name="settle")
             return
         self._link_acks[number] = plan
         for partition, (only_round,) in plan.rounds.items():
-            ack = own.LinkAck(
-                partition=partition,
-                number=number,
-                request=only_round.request,
-                renews_credit=self._credit.renew(partition),
-            )
-            self._link_of(partition).send(ack=ack)
+            link, renews_credit = self._link_of(partition), self._credit.renew(partition)
+            if link.acknowledge(partition, number, only_round.request, renews_credit, self._acked):
+                self._stream.answers.expect_delivery()
+
+    def _fits_links(self, plan: SettlementPlan) -> bool:
+        for partition, rounds in plan.rounds.items():
+            credit = self._window.credits.get(partition)
+            if len(rounds) != 1 or credit is None or not credit.state.is_pooled:
+                return False
+        return True
 
     async def _forward(self, number: int, plan: SettlementPlan, delay_s: float = 0) -> None:
         if delay_s:
@@ -338,11 +354,11 @@ class ConsumeSession:
         for number in numbers:
             self._tasks.start(self._forward(number, self._link_acks.pop(number)), name="settle")
 
-    def _acked(self, result: own.LinkAckResult) -> None:
-        if (plan := self._link_acks.get(result.number)) is not None:
-            plan.record(result.partition, result.outcomes)
+    def _acked(self, partition: int, number: int, outcomes: bytes) -> None:
+        if (plan := self._link_acks.get(number)) is not None and self._phase is not _ENDED:
+            plan.record(partition, outcomes)
             if not plan.rounds:
-                self._settled(result.number, self._link_acks.pop(result.number))
+                self._settled(number, self._link_acks.pop(number))
 
     def _settled(self, number: int, plan: SettlementPlan) -> None:
         settle_id = self._settles.pop(number).settle_id
@@ -518,8 +534,7 @@ class ConsumeSession:
         match kind:
             case "delivery":
                 served.lease_id = event.lease_id
-                self._stream.answers.before_delivery()
-                self._stream.send(delivery=event)
+                self._stream.send_delivery(event)
                 await self._stream.until_deliveries_drain()
             case "state":
                 if served.is_error_reported:
@@ -533,7 +548,7 @@ class ConsumeSession:
                 served.presence = event
                 self.on_change()
             case "ack_result":
-                self._acked(event)
+                self._acked(event.partition, event.number, event.outcomes)
             case "record_skipped":
                 self._stream.send(record_skipped=event)
             case "detached":

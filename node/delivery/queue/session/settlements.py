@@ -197,6 +197,37 @@ def plan_settlements(
     return completed(_plan(router, topic, subscription_id, settlements))
 
 
+def plan_single_ack(
+    topic: Topic, subscription_id: str, settle: pb.Settle, answer: Callable[[pb.Settled], None]
+) -> SettlementPlan | None:
+    """Plans a valid acknowledgement of one record, and returns None for any other request.
+
+    A consumer with a small window sends one for each job, so it skips the general planner.
+    """
+    if len(settlements := settle.settlements) != 1:
+        return None
+    one = settlements[0]
+    if len(ranges := one.ranges) != 1 or not one.HasField("ack") or one.receipts:
+        return None
+    only, partition, lease_id = ranges[0], one.partition, one.lease_id
+    offset = only.first
+    if offset != only.last or max(offset, lease_id) > NUMBER_MAX or partition >= topic.partitions:
+        return None
+
+    def answered(plan: SettlementPlan) -> None:
+        settled = pb.Settled(settle_id=settle.settle_id)
+        result = settled.results.add(partition=partition, lease_id=lease_id)
+        result.range.CopyFrom(only)
+        if plan.error is None:
+            result.outcome = plan.outcomes[0]  # type: ignore[assignment]
+        else:
+            result.error.CopyFrom(plan.error.error)
+        answer(settled)
+
+    request = own.SettleRequest(subscription_id=subscription_id, settled=(lease_id, offset, 1))
+    return SettlementPlan.of_request(partition, request, answered)
+
+
 def _plan(
     router: PartitionRouter,
     topic: Topic,
