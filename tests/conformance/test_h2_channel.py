@@ -8,12 +8,14 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from hyperframe.frame import DataFrame, PingFrame, SettingsFrame, WindowUpdateFrame
 
 from node.base.rpc.call import Handler
 from quorumq import h2_connection, methods
-from quorumq.channel import CLUSTER_ID_HEADER, CallFailed
+from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 from quorumq.cluster_pin import WRONG_CLUSTER_TRAILER, ClusterPin
 from quorumq.h2_channel import Http2Channel
+from quorumq.h2_connection import Http2Call, Http2Connection
 from quorumq.v1 import messaging_pb2 as pb
 from tests.client_harness.backends import GrpcBackend, Harness, Run, over_grpc
 from tests.conformance import test_channel
@@ -67,3 +69,68 @@ async def test_a_silent_connection_is_closed(monkeypatch: pytest.MonkeyPatch) ->
         with pytest.raises(CallFailed, match="no reply to a ping"):
             await channel.unary(methods.COMMIT, pb.CommitRequest(), timeout_s=30)
         await channel.close()
+
+
+class RecordingTransport(asyncio.Transport):
+    def __init__(self) -> None:
+        super().__init__()
+        self.written = bytearray()
+
+    def write(self, data: Any) -> None:
+        self.written += data
+
+    def is_closing(self) -> bool:
+        return False
+
+    def abort(self) -> None:
+        pass
+
+
+def open_call(window: int = 65_535) -> tuple[Http2Connection, Http2Call[Any, Any], bytearray]:
+    connection, transport = Http2Connection("node:1"), RecordingTransport()
+    connection.connection_made(transport)
+    settings = {SettingsFrame.INITIAL_WINDOW_SIZE: window}
+    connection.data_received(SettingsFrame(0, settings).serialize())
+    method = Method("/s/m", Kind.BIDI_STREAM, bytes, bytes, bytes, bytes)
+    headers = [(":method", "POST"), (":scheme", "http"), (":path", "/s/m"), (":authority", "n")]
+    call = Http2Call(connection, method, headers)
+    connection.schedule(call)
+    transport.written.clear()
+    return connection, call, transport.written
+
+
+async def test_frames_may_be_padded_and_split_anywhere() -> None:
+    connection, call, written = open_call()
+    frames = (
+        DataFrame(1, b"\0\0\0\0\3jo", pad_length=4, flags=["PADDED"]),
+        PingFrame(0, b"12345678"),
+        DataFrame(3, b"of a stream that has ended"),
+        DataFrame(1, b"b", flags=["END_STREAM"]),
+    )
+    for byte in b"".join(frame.serialize() for frame in frames):
+        connection.data_received(bytes([byte]))
+    assert written.startswith(PingFrame(0, b"12345678", flags=["ACK"]).serialize())
+    assert await anext(call) == b"job"
+    with pytest.raises(CallFailed, match="without a status"):
+        await anext(call)
+    connection.fail("done")
+
+
+async def test_a_message_waits_for_the_window_of_its_stream() -> None:
+    connection, call, written = open_call(window=6)
+    call.enqueue(b"job", is_last=False)
+    assert written == DataFrame(1, b"\0\0\0\0\3j").serialize()
+    written.clear()
+    connection.data_received(WindowUpdateFrame(0, 100).serialize())
+    assert not written
+    connection.data_received(WindowUpdateFrame(1, 2).serialize())
+    assert written == DataFrame(1, b"ob").serialize()
+    connection.fail("done")
+
+
+@pytest.mark.parametrize("data", [b"HTTP/1.1 400 Bad Request", b"\0\0\1\0\x08\0\0\0\1\5"])
+async def test_a_malformed_frame_fails_the_calls(data: bytes) -> None:
+    connection, call, _ = open_call()
+    connection.data_received(data)
+    with pytest.raises(CallFailed, match="no connection to node:1"):
+        await anext(call)

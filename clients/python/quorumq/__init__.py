@@ -11,7 +11,7 @@ async with quorumq.connect("a:9000,b:9000,c:9000") as client:
 # In reading order:
 #   producing   producer.py, accumulator.py, batching.py, delivery.py, produce_link.py, wire.py
 #   reading     reader.py, fetching.py, read_batch.py
-#   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py
+#   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py, light_stream.py
 #   transacting transaction.py, transaction_{steps,inputs,owners}.py, enlisting.py, rewinding.py
 #   security    security_options.py, channel_security.py, tls_files.py, tls_diagnosis.py
 #   tracing     otel.py

@@ -22,10 +22,9 @@ from quorumq.arguments import (
     milliseconds,
     seconds,
 )
-from quorumq.channel import Method, Q, R
+from quorumq.channel import MESSAGE_BYTES_MAX, Method, Q, R
 from quorumq.connection import Connection
 from quorumq.errors import FeatureNotEnabled, InvalidRequest, PermissionDenied
-from quorumq.grpc_channel import MESSAGE_BYTES_MAX
 from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of

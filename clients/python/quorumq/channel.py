@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Generic, Protocol, Self, TypeVar, runtime_checkable
 
 import grpc
 
@@ -18,6 +18,7 @@ from quorumq.errors import Metadata
 
 # Request metadata that names the cluster a call is meant for.
 CLUSTER_ID_HEADER = "quorumq-cluster-id"
+MESSAGE_BYTES_MAX = 20 * 1024 * 1024  # a batch of 16 MiB and what stands around it
 
 Q = TypeVar("Q")  # a request
 R = TypeVar("R")  # a response
@@ -117,6 +118,14 @@ class Channel(Protocol):
     def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]: ...
     async def close(self) -> None:
         """Ends all calls."""
+
+
+@runtime_checkable
+class HasLightChannel(Protocol):
+    """A Channel may implement this to offer another one that costs less for each small message."""
+
+    def light_channel(self) -> Channel | None:
+        """Returns a channel to the same endpoint, if one may be used. It closes with this one."""
 
 
 ChannelFactory = Callable[[str], Channel]

@@ -11,8 +11,10 @@ from collections import deque
 from contextlib import suppress
 from functools import partial
 
+from grpc import StatusCode
+
 from quorumq import methods
-from quorumq.channel import CallFailed, RequestStream, method
+from quorumq.channel import CallFailed, Channel, RequestStream, method
 from quorumq.connection import (
     CONNECT_TIMEOUT_S,
     METADATA_TIMEOUT_S,
@@ -35,6 +37,7 @@ from quorumq.errors import (
 )
 from quorumq.fetching import LEFT_NODE_AVOIDED_S, Patience, Responses, note_status
 from quorumq.inbox import Inbox
+from quorumq.light_stream import LightStreamSwitch
 from quorumq.loss_reporter import LossReporter
 from quorumq.settling import SMALL_WINDOW, Settler
 from quorumq.stream_positions import StreamPositions
@@ -44,6 +47,7 @@ from quorumq.v1.columns_pb2 import OpaqueConsumeResponse
 from quorumq.v1.messaging_pb2 import ConsumeRequest
 
 BACK_S_MAX = 3.0
+LEAVE_S_MAX = 0.5  # No heartbeat is sent meanwhile.
 SERVES_OTHERS_S = 60.0
 SILENCE_S_MAX = 20.0  # nodes say something every 15 s at least
 TROUBLE_TOLD_S = 20.0  # by then a new stream has heard of all partitions without a leader
@@ -99,6 +103,9 @@ class ConsumeLink:
         self._leaderless_since: float | None = None
         self._damage: dict[int, str] = {}  # by partition, as the program was told
         self._tasks = Tasks(report)
+        self._switch = LightStreamSwitch(self._tasks, self._wake_writer)
+        self._moves_to: Channel | None = None  # set once the consumer has ended its stream for that
+        self._is_light = False  # The current stream is on the light channel.
 
     async def run(self) -> None:
         """Returns when the session was closed in order. Raises why it can not go on."""
@@ -111,7 +118,7 @@ class ConsumeLink:
             node = throttling or self._connection.pick_for(self._opening.topic)
             try:
                 await node.channel.ready(CONNECT_TIMEOUT_S)
-                await self._talk(node)
+                await self._talk_to(node)
                 if self._is_closing:
                     return
                 error: QuorumqError = ConnectionLost(f"{node.endpoint} ended the stream")
@@ -150,17 +157,39 @@ class ConsumeLink:
 
     # ------------------------------------------------------------------------------------ streams
 
-    async def _talk(self, node: NodeConnection) -> None:
+    async def _talk_to(self, node: NodeConnection) -> None:
+        """Returns when the node has ended the stream."""
+        while True:
+            await self._talk(node, node.channel)
+            if (light := self._moves_to) is None:
+                return
+            try:
+                await self._talk(node, light)
+                return
+            except CallFailed as failure:
+                self._switch.pause()
+                # Only the event loop answers pings on that channel, so a program that blocks the
+                # loop loses the connection. The usual channel shows whether the node has failed.
+                if failure.code is not StatusCode.UNAVAILABLE or failure.trailers:
+                    raise
+            await node.channel.ready(CONNECT_TIMEOUT_S)
+
+    async def _talk(self, node: NodeConnection, channel: Channel) -> None:
         if self._is_session_unwanted:
             self._is_session_unwanted = False
             self._opening.ClearField("session_id")
             self._inbox.lose_all(self.settler)
-        stream = self._stream = node.channel.bidi_stream(_CONSUME)
+        stream = self._stream = channel.bidi_stream(_CONSUME)
         self.settler.begin_stream()
+        self._switch.reset()
+        self._moves_to, self._is_light = None, channel is self._moves_to
         writer = self._tasks.start(self._write_all(stream), name=f"writer to {node.endpoint}")
         responses = Responses(stream, node, silence_s_max=lambda: SILENCE_S_MAX)
         try:
             await self._take_all(node, responses)
+        except CallFailed as failure:
+            if self._moves_to is None or failure.code is not StatusCode.CANCELLED:
+                raise
         finally:
             self._stream = None
             responses.close()
@@ -187,6 +216,9 @@ class ConsumeLink:
                     await stream.write(ConsumeRequest(close=messaging_pb2.CloseSession()))
                     await stream.done_writing()
                     return
+                if self._switch.light is not None and not self._is_closing:
+                    await self._leave(stream, self._switch.light)
+                    return
                 # One timer serves many writes, because a timer for each job is expensive.
                 if self._heartbeat_timer is None:
                     if loop.time() + _TIMER_SLACK_S >= written_at + self._heartbeat_s:
@@ -200,6 +232,13 @@ class ConsumeLink:
         except Exception:
             stream.cancel()  # nobody would tell anything any more
             raise
+
+    async def _leave(self, stream: _Stream, light: Channel) -> None:
+        """Lets the node answer and end the stream, so that two never count against a quota."""
+        self._moves_to = light
+        await stream.done_writing()
+        await asyncio.sleep(LEAVE_S_MAX)
+        stream.cancel()
 
     def _check_heartbeat(self) -> None:
         if self._heartbeat_timer is not None:
@@ -219,6 +258,7 @@ class ConsumeLink:
         opening = messaging_pb2.OpenSession()
         opening.CopyFrom(self._opening)
         opening.accept_attached_settled = opening.accept_more_settled = True
+        opening.accept_more_attached = True
         if opening.session_id:
             opening.last_lease_ids.extend(self._inbox.last_leases())
             opening.last_offsets.extend(self.settler.positions.last_offsets())
@@ -242,34 +282,20 @@ class ConsumeLink:
         all_told_at = loop.time() + TROUBLE_TOLD_S
         while (response := await responses.next()) is not None:
             if response.HasField("attached_settled"):
-                self.settler.answered(response.attached_settled)
+                for settled in (response.attached_settled, *response.more_settled[:]):
+                    self.settler.answered(settled)
                 self._inbox.tell()
             event = response.WhichOneof("event")
             if event == "delivery":
-                if response.delivery.lease_id:
-                    self._queued[response.delivery.partition] = None
-                self._inbox.take(response.delivery, self.settler)
-            elif event == "settled":
-                for settled in (response.settled, *response.more_settled):
-                    self.settler.answered(settled)
-                self._inbox.tell()
-            elif event == "committed":
-                self.settler.committed(response.committed.result)
-                self._inbox.tell()
-            elif event == "assigned":
-                self.settler.lose_all(self.settler.positions.assigned(response.assigned))
-                self._inbox.tell()
-            elif event == "revoked":
-                lost = self.settler.positions.revoked(response.revoked.partition)
-                self.settler.lose_all(lost)
-                self._inbox.tell()
+                delivery = response.delivery
+                self._inbox.take(delivery, self.settler)
+                if delivery.lease_id:
+                    self._queued[delivery.partition] = None
+                    if self.settler.window_records <= SMALL_WINDOW:
+                        self._switch.count_delivery()
             elif event == "opened":
                 self._opened(node, response.opened)
                 responses.limit_silence(partial(self._silence_s_max, response.opened))
-            elif event == "heartbeat":
-                self._inbox.clock.synchronize(response.heartbeat.sent_at_ms)
-            elif event == "record_skipped":
-                self._inbox.skip(response.record_skipped)
             elif event == "status":
                 had_trouble = bool(leaderless)
                 note_status(leaderless, response.status)
@@ -280,16 +306,42 @@ class ConsumeLink:
             elif event == "go_away":
                 node.avoid(LEFT_NODE_AVOIDED_S)
                 raise ConnectionLost(f"{node.endpoint} is shutting down")
-            # To come back to a queue costs seconds while a partition has no leader. So a node that
-            # serves others is given time.
-            stay_s = 0.0 if self._queued.keys() <= leaderless.keys() else SERVES_OTHERS_S
-            if self._patience.is_over(leaderless, first_s=stay_s):
-                text = f"{node.endpoint} knows no leader of {list(leaderless)}"
-                raise ConnectionLost(text, reason="NO_LEADER")
+            else:
+                self._take_other(event, response)
+            if leaderless:
+                self._check_patience(node, leaderless)
             if self._is_closing:
                 self._wake_writer()  # it waits for the last answer
             if self.settler.window_records > SMALL_WINDOW:
                 await asyncio.sleep(0)  # The program has the records before more is asked for.
+
+    def _take_other(self, event: str | None, response: OpaqueConsumeResponse) -> None:
+        if event == "settled":
+            for settled in (response.settled, *response.more_settled):
+                self.settler.answered(settled)
+            self._inbox.tell()
+        elif event == "committed":
+            self.settler.committed(response.committed.result)
+            self._inbox.tell()
+        elif event == "assigned":
+            self.settler.lose_all(self.settler.positions.assigned(response.assigned))
+            self._inbox.tell()
+        elif event == "revoked":
+            lost = self.settler.positions.revoked(response.revoked.partition)
+            self.settler.lose_all(lost)
+            self._inbox.tell()
+        elif event == "heartbeat":
+            self._inbox.clock.synchronize(response.heartbeat.sent_at_ms)
+        elif event == "record_skipped":
+            self._inbox.skip(response.record_skipped)
+
+    def _check_patience(self, node: NodeConnection, leaderless: dict[int, None]) -> None:
+        # To come back to a queue costs seconds while a partition has no leader. So a node that
+        # serves others is given time.
+        stay_s = 0.0 if self._queued.keys() <= leaderless.keys() else SERVES_OTHERS_S
+        if self._patience.is_over(leaderless, first_s=stay_s):
+            text = f"{node.endpoint} knows no leader of {list(leaderless)}"
+            raise ConnectionLost(text, reason="NO_LEADER")
 
     def _tell_damage(self, status: messaging_pb2.PartitionStatus) -> None:
         """Once: its leader says it again and again, until an operator cancels the record."""
@@ -301,6 +353,8 @@ class ConsumeLink:
 
     def _opened(self, node: NodeConnection, opened: messaging_pb2.Opened) -> None:
         node.succeeded()
+        if opened.allows_second_connection and not self._is_light:
+            self._switch.watch(node.channel)
         self._inbox.clock.synchronize(opened.sent_at_ms)
         self._losses.session_opened(opened.session_timeout_ms)
         self._failures = 0

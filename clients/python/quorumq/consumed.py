@@ -22,7 +22,7 @@ from quorumq.arguments import (
 )
 from quorumq.checking import YEAR_MS
 from quorumq.read_batch import ReadBatch
-from quorumq.records import Header, Headers, HeaderValue, encoded_header, header_pairs
+from quorumq.records import Header, Headers, HeaderValue, Record, encoded_header, header_pairs
 from quorumq.v1 import messaging_pb2
 
 REASON_BYTES_MAX = 1_000
@@ -233,6 +233,7 @@ class HeldRecords:
     has enlisted or rewound some of them."""
 
     __slots__ = (
+        "_only",
         "_parts",
         "actions",
         "active_at",
@@ -278,6 +279,7 @@ class HeldRecords:
         self.batch: ReadBatch | None = None
         self.is_transactional = False
         self._parts: list[tuple[ReadBatch, int, int]] = []
+        self._only: tuple[object, ...] = ()  # the fields of a single record, in place of `_parts`
 
     def hold(
         self, batch: ReadBatch, ranges: Sequence[messaging_pb2.DeliveryRange], behind: int
@@ -290,9 +292,18 @@ class HeldRecords:
                 self._parts.append((part, told.delivery_count, told.failed_attempts))
                 self._add(part.offsets)
 
+    def hold_one(self, record: Record, told: messaging_pb2.DeliveryRange) -> None:
+        """Works like `hold` for a delivery of one record, which a small window makes common."""
+        self._only = (*record, told.delivery_count, told.failed_attempts)
+        self.first_offset, self.left = record.offset, 1
+        self.states.append(HELD)
+
     def records(self, unread: Iterator[HeldRecords]) -> Iterator[ConsumedRecord]:
         """Creates the records lazily, once. `unread` repeats this object for each of them, so its
         remaining length counts the unread records at no cost."""
+        if only := self._only:
+            self._only = ()
+            return map(_consumed, map(only.__add__, zip(unread)))
         parts, self._parts = self._parts, []
         return chain.from_iterable(
             map(

@@ -11,7 +11,16 @@ from weakref import WeakSet
 import grpc
 import grpc.aio
 
-from quorumq.channel import CallFailed, Method, Q, R, RequestStream, ResponseStream
+from quorumq.channel import (
+    MESSAGE_BYTES_MAX,
+    CallFailed,
+    Channel,
+    Method,
+    Q,
+    R,
+    RequestStream,
+    ResponseStream,
+)
 from quorumq.channel_security import ChannelSecurity, Presented
 from quorumq.cluster_pin import WRONG_CLUSTER_TRAILER, ClusterPin
 from quorumq.connection import report
@@ -22,8 +31,6 @@ from quorumq.tasks import Tasks
 from quorumq.tls_diagnosis import diagnose, tls_failure
 from quorumq.tls_files import ClientTls
 from quorumq.v1.admin_pb2 import GetMetadataRequest
-
-MESSAGE_BYTES_MAX = 20 * 1024 * 1024  # a batch of 16 MiB and what stands around it
 
 # gRPC resolves a name again only after an attempt has failed, so a longer timeout would delay
 # finding a node whose former address drops packets.
@@ -79,6 +86,7 @@ class GrpcChannel:
         self._verified = False  # the current connection leads to the pinned cluster
         self._verification: asyncio.Task[CallFailed | None] | None = None
         self._failing_since: float | None = None  # loop time
+        self._light: Channel | None = None
         self._tasks = Tasks(report)
         self._closed = False
 
@@ -88,6 +96,15 @@ class GrpcChannel:
 
     def use_pin(self, pin: ClusterPin) -> None:
         self._pin = pin
+
+    def light_channel(self) -> Channel | None:
+        """Returns None if gRPC may be using an HTTP proxy, which the other channel would bypass."""
+        if self._light is None and not self._closed and not proxy_hint(self._endpoint):
+            from quorumq.h2_channel import Http2Channel  # Most programs never need the h2 library.
+
+            self._light = light = Http2Channel(self._endpoint, self._security)
+            light.use_pin(self._pin)
+        return self._light
 
     async def ready(self, timeout_s: float) -> None:
         if self._verified and self._is_connected():
@@ -267,6 +284,8 @@ class GrpcChannel:
 
     async def close(self) -> None:
         self._closed = True
+        if self._light is not None:
+            await self._light.close()
         await self._channel.close()
         await self._tasks.close()
         for stream in self._streams:

@@ -1,4 +1,8 @@
-"""A Channel in pure Python, for forked processes in which grpc.aio cannot run (see forking.py)."""
+"""A Channel in pure Python, without threads.
+
+It serves forked processes, in which grpc.aio cannot run (see forking.py), and streams of many small
+messages (see light_stream.py).
+"""
 
 from __future__ import annotations
 
@@ -150,6 +154,7 @@ class Http2Channel:
             (":authority", self._endpoint),
             ("te", "trailers"),
             ("content-type", "application/grpc"),
+            ("user-agent", "quorumq-python-h2"),
             *sent.metadata,
         ]
         call = Http2Call(connection, method, headers)

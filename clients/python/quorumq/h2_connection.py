@@ -1,4 +1,8 @@
-"""The client side of gRPC on one HTTP/2 connection, using asyncio and the h2 library."""
+"""The client side of gRPC on one HTTP/2 connection, using asyncio.
+
+The h2 library handles headers, settings and the states of streams. It never sees DATA and
+WINDOW_UPDATE frames, because it would take longer for a small message than the rest of the client.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import socket
 import struct
 from base64 import b64decode
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Generic, Self, cast
 from urllib.parse import unquote
@@ -16,11 +20,10 @@ from grpc import StatusCode
 from h2 import events
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import H2Error, StreamClosedError
+from h2.exceptions import FrameTooLargeError, H2Error, ProtocolError, StreamClosedError
 from h2.settings import SettingCodes
 
-from quorumq.channel import CallFailed, Method, Q, R
-from quorumq.grpc_channel import MESSAGE_BYTES_MAX
+from quorumq.channel import MESSAGE_BYTES_MAX, CallFailed, Method, Q, R
 
 STREAM_WINDOW_BYTES = 4 * 1024 * 1024
 # Only stream windows apply backpressure, so that an unread stream does not block the others.
@@ -29,6 +32,11 @@ FRAME_BYTES_MAX = 256 * 1024
 KEEPALIVE_S = 15.0  # nodes allow one ping every 10 s
 
 _PREFIX = struct.Struct(">?I")  # of each message: whether it is compressed, and its length
+_FRAME = struct.Struct(">IBI")  # the length and the type, the flags, and the stream id
+_DATA, _PING, _WINDOW_UPDATE = 0, 6, 8
+_END_STREAM, _ACK, _PADDED = 0x1, 0x1, 0x8
+_31_BITS = 0x7FFF_FFFF
+_INITIAL_WINDOW_BYTES = 65_535
 _CODES = {str(code.value[0]): code for code in StatusCode}
 
 
@@ -41,6 +49,7 @@ class Http2Call(Generic[Q, R]):
         self.headers = headers
         self.stream_id = 0  # until the headers are sent
         self.unsent = bytearray()
+        self.send_window_change = 0  # the node's increments, minus the bytes sent
         self.ends_after_unsent = False
         self.writable = asyncio.Event()
         # The channel sets these to learn of the first response and to reword a failure.
@@ -52,7 +61,8 @@ class Http2Call(Generic[Q, R]):
         self._partial = bytearray()
         self._messages: deque[bytes] = deque()
         self._window_used_bytes = 0
-        self._readable = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._reader: asyncio.Future[None] | None = None  # resolved when there is news
         self._status: CallFailed | None = None  # has the code OK after a normal end
 
     def __aiter__(self) -> Self:
@@ -67,14 +77,17 @@ class Http2Call(Generic[Q, R]):
             if self._window_used_bytes >= STREAM_WINDOW_BYTES // 4:
                 used, self._window_used_bytes = self._window_used_bytes, 0
                 self._connection.open_window(self.stream_id, used)
-            self._readable.clear()
-            await self._wait(self._readable)
+            self._reader = self._loop.create_future()
+            await self._wait(self._reader)
         return self._method.decode_response(self._messages.popleft())
 
     def enqueue(self, request: Q, *, is_last: bool) -> None:
         """Buffers a request and sends as much of it as flow control allows."""
         message = self._method.encode_request(request)
-        self.unsent += _PREFIX.pack(False, len(message))
+        prefix = _PREFIX.pack(False, len(message))
+        if not is_last and self._connection.send_at_once(self, prefix, message):
+            return
+        self.unsent += prefix
         self.unsent += message
         self.ends_after_unsent = is_last
         self.writable.clear()
@@ -83,7 +96,8 @@ class Http2Call(Generic[Q, R]):
     async def write(self, request: Q) -> None:
         if self._status is None:
             self.enqueue(request, is_last=False)
-            await self._wait(self.writable)
+            if self.unsent:
+                await self._wait(self.writable.wait())
         if (status := self._status) is not None:
             code = StatusCode.UNAVAILABLE if status.code is StatusCode.OK else status.code
             raise CallFailed(code, status.details, status.trailers)
@@ -98,7 +112,7 @@ class Http2Call(Generic[Q, R]):
             self._messages.clear()
             self.finish(CallFailed(StatusCode.CANCELLED, "the stream was cancelled"))
 
-    def receive(self, data: bytes, window_bytes: int) -> None:
+    def receive(self, data: bytearray, window_bytes: int) -> None:
         """Splits the payload of DATA frames into messages."""
         if not self._was_accepted and self.on_accepted is not None:
             self._was_accepted = True
@@ -116,7 +130,7 @@ class Http2Call(Generic[Q, R]):
                 break
             self._messages.append(bytes(self._partial[_PREFIX.size : end]))
             del self._partial[:end]
-        self._readable.set()
+        self._wake_reader()
 
     def finish(self, status: CallFailed) -> None:
         """Ends the call. Messages that have arrived can still be read."""
@@ -124,13 +138,17 @@ class Http2Call(Generic[Q, R]):
             status = self.on_failure(status, self._was_accepted)
         self._status = status
         self.unsent.clear()
-        self._readable.set()
+        self._wake_reader()
         self.writable.set()
         self._connection.remove(self)
 
-    async def _wait(self, event: asyncio.Event) -> None:
+    def _wake_reader(self) -> None:
+        if self._reader is not None and not self._reader.done():
+            self._reader.set_result(None)
+
+    async def _wait(self, event: Awaitable[object]) -> None:
         try:
-            await event.wait()
+            await event
         except asyncio.CancelledError:
             self.cancel()  # as grpc.aio does
             raise
@@ -150,6 +168,9 @@ class Http2Connection(asyncio.Protocol):
         self.is_established = False  # the node has accepted the connection
         self._calls: dict[int, Http2Call[Any, Any]] = {}  # by stream id
         self._sending: dict[Http2Call[Any, Any], None] = {}  # calls with something to send
+        self._partial = bytearray()  # the beginning of a frame
+        self._send_window = self._initial_stream_window = _INITIAL_WINDOW_BYTES
+        self._window_used_bytes = 0  # of the connection's window for receiving
         self._is_paused = False
         self._awaits_ping_reply = False
         self._keepalive: asyncio.TimerHandle | None = None
@@ -162,10 +183,17 @@ class Http2Connection(asyncio.Protocol):
             self._sending[call] = None
             self._send_all()
 
+    def send_at_once(self, call: Http2Call[Any, Any], prefix: bytes, message: bytes) -> bool:
+        """Writes a message of an open stream as one frame. Returns False if it has to be queued."""
+        size = len(prefix) + len(message)
+        if self._sending or not call.stream_id or size > self._room(call):
+            return False
+        self._send_frame(call, prefix + message)
+        return True
+
     def open_window(self, stream_id: int, size: int) -> None:
-        """Allows the node to send `size` more bytes on a stream."""
-        self._h2.increment_flow_control_window(size, stream_id)
-        self._flush()
+        """Allows the node to send `size` more bytes on a stream, or with 0 on the connection."""
+        self._flush(_FRAME.pack(4 << 8 | _WINDOW_UPDATE, 0, stream_id) + size.to_bytes(4))
 
     def remove(self, call: Http2Call[Any, Any]) -> None:
         """Releases the stream of a finished call."""
@@ -206,8 +234,7 @@ class Http2Connection(asyncio.Protocol):
         )
         # A large frame may arrive in the same read as the acknowledgement of the setting.
         self._h2.max_inbound_frame_size = FRAME_BYTES_MAX
-        self._h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
-        self._flush()
+        self.open_window(0, CONNECTION_WINDOW_BYTES)
         self._keepalive = asyncio.get_running_loop().call_later(KEEPALIVE_S, self._ping)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -222,31 +249,69 @@ class Http2Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._awaits_ping_reply = False
+        frames, start = self._partial, 0
+        frames += data
         try:
-            for event in self._h2.receive_data(data):
-                self._handle(event)
-            if self._h2.inbound_flow_control_window < CONNECTION_WINDOW_BYTES // 2:
-                self._h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES // 2)
+            while len(frames) - start >= _FRAME.size and self.failure is None:
+                head, flags, stream_id = _FRAME.unpack_from(frames, start)
+                size, kind = head >> 8, head & 0xFF
+                if size > FRAME_BYTES_MAX:
+                    raise FrameTooLargeError(f"a frame of {size} bytes")
+                if (end := start + _FRAME.size + size) > len(frames):
+                    break
+                if kind == _DATA:
+                    self._receive(stream_id & _31_BITS, flags, frames[end - size : end])
+                elif kind == _WINDOW_UPDATE:
+                    self._allow(stream_id & _31_BITS, int.from_bytes(frames[end - size : end]))
+                elif kind == _PING and not flags and size == 8:  # gRPC probes the bandwidth.
+                    self._flush(_FRAME.pack(head, _ACK, 0) + frames[end - size : end])
+                else:
+                    for event in self._h2.receive_data(bytes(frames[start:end])):
+                        self._handle(event)
+                    self._flush()
+                start = end
         except H2Error as error:
             self.fail(repr(error))
-        self._send_all()
+        del frames[:start]
+        if self._sending:
+            self._send_all()
+
+    def _receive(self, stream_id: int, flags: int, payload: bytearray) -> None:
+        size = len(payload)
+        self._window_used_bytes += size
+        if self._window_used_bytes >= CONNECTION_WINDOW_BYTES // 2:
+            self.open_window(0, self._window_used_bytes)
+            self._window_used_bytes = 0
+        if flags & _PADDED:
+            if not payload or payload[0] >= size:
+                raise ProtocolError("the padding is longer than its frame")
+            payload = payload[1 : size - payload[0]]
+        if (call := self._calls.get(stream_id)) is not None:
+            call.receive(payload, size)
+        if flags & _END_STREAM and (call := self._calls.get(stream_id)) is not None:
+            call.finish(_without_status())
+
+    def _allow(self, stream_id: int, size: int) -> None:
+        if not stream_id:
+            self._send_window += size & _31_BITS
+        elif (call := self._calls.get(stream_id)) is not None:
+            call.send_window_change += size & _31_BITS
 
     def _handle(self, event: events.Event) -> None:
         call = self._calls.get(getattr(event, "stream_id", 0))
         if isinstance(event, events.RemoteSettingsChanged):
+            self._initial_stream_window = self._h2.remote_settings.initial_window_size
             self.is_established = True
             self.handshake_ended.set()
         elif isinstance(event, events.ConnectionTerminated):
             self.fail("the node sent GOAWAY")  # h2 accepts no frames after it
         elif call is None:
             return
-        elif isinstance(event, events.DataReceived):
-            call.receive(event.data, event.flow_controlled_length)
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
             if event.stream_ended is not None:
                 call.finish(_status_of(event.headers))
         elif isinstance(event, events.StreamReset | events.StreamEnded):
-            call.finish(CallFailed(StatusCode.UNAVAILABLE, "the stream ended without a status"))
+            call.finish(_without_status())
 
     def _send_all(self) -> None:
         if self.failure is not None or not self.handshake_ended.is_set():
@@ -270,18 +335,32 @@ class Http2Connection(asyncio.Protocol):
             self._calls[call.stream_id] = call
             h2.send_headers(call.stream_id, call.headers)
         while call.unsent:
-            size = min(h2.local_flow_control_window(call.stream_id), h2.max_outbound_frame_size)
-            if size <= 0 or self._is_paused:
+            if (size := self._room(call)) <= 0:
                 return False
-            h2.send_data(call.stream_id, bytes(call.unsent[:size]))
+            self._send_frame(call, call.unsent[:size])
             del call.unsent[:size]
         if call.ends_after_unsent:
             h2.end_stream(call.stream_id)
         return True
 
-    def _flush(self) -> None:
-        if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(self._h2.data_to_send())
+    def _room(self, call: Http2Call[Any, Any]) -> int:
+        """Returns how large the call's next frame may be."""
+        if self._is_paused:
+            return 0
+        stream_window = self._initial_stream_window + call.send_window_change
+        return min(stream_window, self._send_window, self._h2.max_outbound_frame_size)
+
+    def _send_frame(self, call: Http2Call[Any, Any], payload: bytes | bytearray) -> None:
+        size = len(payload)
+        self._send_window -= size
+        call.send_window_change -= size
+        self._flush(_FRAME.pack(size << 8 | _DATA, 0, call.stream_id) + payload)
+
+    def _flush(self, frame: bytes = b"") -> None:
+        """Writes the frames that h2 has prepared, and then `frame`."""
+        data = self._h2.data_to_send() + frame
+        if data and self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
 
     def _ping(self) -> None:
         if self._awaits_ping_reply:
@@ -291,6 +370,10 @@ class Http2Connection(asyncio.Protocol):
         self._h2.ping(bytes(8))
         self._flush()
         self._keepalive = asyncio.get_running_loop().call_later(KEEPALIVE_S, self._ping)
+
+
+def _without_status() -> CallFailed:
+    return CallFailed(StatusCode.UNAVAILABLE, "the stream ended without a status")
 
 
 def _status_of(headers: Iterable[tuple[bytes, bytes]]) -> CallFailed:

@@ -15,7 +15,7 @@ from operator import length_hint
 from quorumq.broker_clock import BrokerClock
 from quorumq.consumed import LOST, ConsumedRecord, HeldRecords
 from quorumq.errors import QuorumqError, from_message
-from quorumq.read_batch import ReadBatch
+from quorumq.read_batch import ReadBatch, single_record
 from quorumq.settling import Settler
 from quorumq.v1 import messaging_pb2
 from quorumq.v1.columns_pb2 import OpaqueDelivery
@@ -64,21 +64,28 @@ class Inbox:
             return
         behind = last_offset if lease_id == last_lease_id else -1
         held = self.new_held(settler, partition, lease_id)
+        ranges = delivery.ranges[:]
+        last = ranges[-1].last if ranges else delivery.next_offset - 1
         try:
-            batch = ReadBatch(self._topic, delivery)
-            held.hold(batch, delivery.ranges, behind)
-            if batch.has_expiries:
-                held.has_passed = self.clock.expiry_check(batch.append_time_ms)
+            is_one = len(ranges) == 1 and behind < last == delivery.base_offset
+            if is_one and (record := single_record(self._topic, delivery)) is not None:
+                held.hold_one(record, ranges[0])
+                has_expiries = bool(record.expires_at_ms)
+            else:
+                batch = ReadBatch(self._topic, delivery)
+                held.hold(batch, ranges, behind)
+                has_expiries = batch.has_expiries
+            if has_expiries:
+                held.has_passed = self.clock.expiry_check(delivery.append_time_ms)
         except QuorumqError as error:
             error.message = f"partition {partition}, lease {lease_id}: {error.message}"
             settler.refuse(held, error)
             self.put(error)
-        last = delivery.ranges[-1].last if delivery.ranges else delivery.next_offset - 1
         self._last[partition] = lease_id, last
         if held.left:
             settler.take(held)
             self.received_records += held.left
-            may_be_suspect = held.left == 1 and delivery.ranges[0].delivery_count > 1
+            may_be_suspect = held.left == 1 and ranges[0].delivery_count > 1
             self.possible_suspect = held if may_be_suspect else None
             if self.on_lease is not None:
                 self.on_lease()

@@ -181,6 +181,36 @@ class ReadBatch:
         return column[self._first : self._first + len(self.offsets)]
 
 
+def single_record(topic: str, delivery: columns_pb2.OpaqueDelivery) -> Record | None:
+    """Returns the record of a plain batch that has only one, for which columns are the slower way.
+    Returns None for any other batch. Raises Corrupt."""
+    offset, append_time_ms = delivery.base_offset, delivery.append_time_ms
+    if delivery.next_offset != offset + 1:
+        return None
+    batch = _parse(records_pb2.RecordBatch, delivery.batch)
+    if batch.record_count != 1 or batch.offset_deltas or len(records := batch.records.records) != 1:
+        return None
+    record = records[0]
+    has, headers = record.HasField, record.headers
+    return _record(
+        (
+            topic,
+            delivery.partition,
+            offset,
+            record.key if has("key") else None,
+            record.value if has("value") else None,
+            tuple(map(decoded_header, headers)) if headers else (),
+            record.timestamp_ms if has("timestamp_ms") else append_time_ms,
+            append_time_ms,
+            record.subject,
+            record.priority,
+            record.dedup_id,
+            deliver_at_ms(record, append_time_ms),
+            expires_at_ms(record, append_time_ms),
+        )
+    )
+
+
 def _parse(kind: type[M], data: bytes) -> M:
     try:
         return kind.FromString(data)

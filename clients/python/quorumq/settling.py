@@ -52,6 +52,7 @@ SLOW_S = 0.2  # without an answer: some partition of the request holds up the ot
 TOLD_AGAIN_S = 0.5  # what a partition could not do just now
 
 _RUNS = ((ACKED, re.compile(rb"\x02+"), ACK), (RELEASED, re.compile(rb"\x03+"), RELEASE))
+_ONE_ACKED = bytes((ACKED,))
 _ENDED = bytes(
     LOST if NOT_HELD < state < SETTLED or state == ENLISTED else state for state in range(256)
 )
@@ -122,6 +123,7 @@ class Settler:
         self._slow: dict[int, float] = {}  # partitions, and when they can be told again (loop time)
         self._again: deque[int] = deque()  # of them, what a new stream has to be told
         self._last_id = 0
+        self._loop = asyncio.get_running_loop()
 
     @property
     def is_idle(self) -> bool:
@@ -327,8 +329,7 @@ class Settler:
             self._timer = None
         if not (self._waiting or self._leases):
             return None
-        loop = asyncio.get_running_loop()
-        now = loop.time()
+        now = self._loop.time()
         self._find_slow(now)
         has_room = len(self._unanswered) < UNANSWERED_MAX or self._under_way < UNANSWERED_MAX
         if has_room and (request := self._gathered(now)):
@@ -341,7 +342,7 @@ class Settler:
         if self._waiting or self._leases:
             self._is_awaited = True  # it has waited long enough
             if self._look_again is None:
-                self._look_again = loop.call_later(SLOW_S, self._looked_again)
+                self._look_again = self._loop.call_later(SLOW_S, self._looked_again)
         return None
 
     def _looked_again(self) -> None:
@@ -396,7 +397,7 @@ class Settler:
             return
         if told.partition is not None:
             self._slow.pop(told.partition, None)  # unless it says that it is
-        for part, result in zip(told.parts, settled.results, strict=False):
+        for part, result in zip(told.parts, settled.results[:], strict=False):
             held, first, last, _ = part
             outcome = result.outcome
             if outcome == messaging_pb2.SETTLEMENT_OUTCOME_UNSPECIFIED:
@@ -469,6 +470,9 @@ def _is_latest_extension(held: HeldRecords, action: Action) -> bool:
 def _collect(settle: messaging_pb2.Settle, held: HeldRecords, parts: list[_Part]) -> None:
     """Adds the unsent settlements of one delivery to the request and to `parts`."""
     base = held.first_offset
+    if held.states == _ONE_ACKED:  # the usual case with a small window
+        _tell(settle, held, ACK, [(base, base)], parts)
+        return
     for state, pattern, action in _RUNS:
         if state in held.states:
             runs = [

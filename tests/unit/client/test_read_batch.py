@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from quorumq import ReadBatch, Record
 from quorumq.errors import Corrupt, FeatureNotEnabled
+from quorumq.read_batch import single_record
 from quorumq.records import record_of, zstd_compressed
 from quorumq.v1 import columns_pb2, records_pb2
 from quorumq.v1.records_pb2 import RecordBatch, RecordList
@@ -60,15 +61,26 @@ def _batch(
     return batch
 
 
-def _read(batch: RecordBatch, next_offset: int = BASE_OFFSET + 1000) -> ReadBatch:
-    delivery = columns_pb2.OpaqueDelivery(
+def _delivery(batch: RecordBatch, next_offset: int) -> columns_pb2.OpaqueDelivery:
+    return columns_pb2.OpaqueDelivery(
         partition=3,
         base_offset=BASE_OFFSET,
         next_offset=next_offset,
         append_time_ms=77,
         batch=batch.SerializeToString(),
     )
-    return ReadBatch("t", delivery)
+
+
+def _read(batch: RecordBatch, next_offset: int = BASE_OFFSET + 1000) -> ReadBatch:
+    return ReadBatch("t", _delivery(batch, next_offset))
+
+
+@given(RECORDS)
+def test_a_single_record_is_the_same_without_columns(record: records_pb2.Record) -> None:
+    delivery = _delivery(_batch([record]), BASE_OFFSET + 1)
+    assert [single_record("t", delivery)] == ReadBatch("t", delivery).records()
+    for other in (_batch([record], compressed=True), _batch([record] * 2)):
+        assert single_record("t", _delivery(other, BASE_OFFSET + 1)) is None
 
 
 @pytest.mark.longer
