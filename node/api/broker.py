@@ -19,7 +19,6 @@ from node.api.access.rules import (
 from node.api.access.sessions import own_session
 from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
-from node.api.admin.connections.calls import ClientActivity
 from node.api.admin.security import SecurityApi
 from node.api.auth.quotas import Traffic
 from node.api.backup.calls import BackupApi
@@ -155,7 +154,7 @@ class BrokerApi:
             if first is None or first.WhichOneof("command") != "open":
                 raise bad_request("open", "must come first")
             await self._admission.authorize(ticket, first.open, CONSUME, own_session)
-            send = partial(_send_counted, send, context.client)
+            send = partial(self._send_counted, send, context)
             if context.authorizer is not None:
                 send = partial(self._send_paced, send, context)
                 requests = self._with_checked_replies(requests, ticket, first.open.topic)
@@ -174,6 +173,17 @@ class BrokerApi:
                 acks = pb.AckRequest(topic=topic, settlements=letters)
                 await self._admission.authorize(ticket, acks, rule)
             yield request
+
+    def _send_counted(
+        self, send: Send[wire.ConsumeResponse], context: RequestContext, event: wire.ConsumeResponse
+    ) -> Awaitable[None]:
+        """Counts deliveries, and adds to Opened what the caller's quota allows."""
+        if event.HasField("delivery"):
+            context.client.sent(event.delivery)
+        elif event.HasField("opened"):
+            is_limited = self._quotas.limits_connections(context.principal)
+            event.opened.allows_second_connection = not is_limited
+        return send(event)
 
     async def _send_paced(
         self, send: Send[wire.ConsumeResponse], context: RequestContext, event: wire.ConsumeResponse
@@ -194,11 +204,3 @@ class BrokerApi:
     def _heartbeat(self) -> wire.Heartbeat:
         """Returns what a paused stream sends, so that its client does not take it for dead."""
         return wire.Heartbeat(sent_at_ms=self.wall_ms())
-
-
-def _send_counted(
-    send: Send[wire.ConsumeResponse], client: ClientActivity, event: wire.ConsumeResponse
-) -> Awaitable[None]:
-    if event.HasField("delivery"):
-        client.sent(event.delivery)
-    return send(event)
