@@ -1,6 +1,6 @@
 """Stores the headers and properties of a JMS message in a record, and reads them from any record.
 
-    JMSXGroupID                   the key
+    JMSXGroupID                   the key; in another protocol's record, first the header
     JMSTimestamp, JMSExpiration   `timestamp_ms`, `expires_at_ms`
     JMSPriority                   `priority`, and the protocol data
     JMSMessageID, JMSCorrelationID, JMSType, JMSReplyTo
@@ -37,6 +37,8 @@ from node.base.filters.java_values import (
 )
 from node.base.filters.selector import Values
 from node.base.records.deaths import deaths_of
+from node.base.records.groups import GROUP_HEADER, group_of
+from node.base.records.groups import JMS_PROTOCOL as JMS_PROTOCOL
 from node.base.records.ingest import (
     HEADER_NAME_BYTES_MAX,
     HEADERS_MAX,
@@ -49,7 +51,6 @@ from node.v1.jms_record_pb2 import JmsRecordDetails
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DeathHistory
 
-JMS_PROTOCOL = b"\x05"
 DEFAULT_PRIORITY = 4
 FAILURE_CAUSE = "dlqDeliveryFailureCause"
 EXPIRED_CAUSE = "Message Expired"
@@ -174,7 +175,7 @@ def read_fields(record: pb.Record) -> JmsFields:
         None,
         None,
         details.destination,
-        _group_id(record),
+        _group_id(record.key if record.HasField("key") else None),
         details.group_sequence,
         details.priority,
         details.is_persistent,
@@ -200,12 +201,13 @@ def _foreign_fields(record: pb.Record, properties: dict[str, PropertyValue]) -> 
     # Other protocols have no separate properties, and `type` is a common name for one.
     values = [properties.get(n) if n == "type" else properties.pop(n, None) for n in names]
     message_id, correlation_id, kind, reply_to = map(_text, values)
+    properties.pop(GROUP_HEADER, None)
     return JmsFields(
         message_id,
         correlation_id,
         kind,
         reply_to,
-        group_id=_group_id(record),
+        group_id=_group_id(group_of(record, by_key=True)),
         group_sequence=_sequence_in(properties.pop("JMSXGroupSeq", None)),
         priority=_priority(record, None),
         timestamp_ms=record.timestamp_ms,
@@ -271,10 +273,10 @@ def _priority(record: pb.Record, details: _Details | None) -> int:
     return min(record.priority, PRIORITY_MAX) if details is None else details.priority
 
 
-def _group_id(record: pb.Record) -> str | None:
-    if not record.HasField("key"):
+def _group_id(group: bytes | None) -> str | None:
+    if group is None:
         return None
-    text = _decoded(record.key)
+    text = _decoded(group)
     return text if isinstance(text, str) else _escaped(text)
 
 
@@ -303,7 +305,7 @@ _JMS_HEADERS: dict[str, Callable[[pb.Record, _Details | None, int], object]] = {
     "JMSPriority": lambda record, details, _: JavaInt(_priority(record, details)),
     "JMSTimestamp": lambda record, _, __: record.timestamp_ms,
     "JMSExpiration": lambda record, _, __: _expiration(record),
-    "JMSXGroupID": lambda record, _, __: _group_id(record),
+    "JMSXGroupID": lambda record, _, __: _group_id(group_of(record, by_key=True)),
     "JMSXGroupSeq": lambda record, details, _: JavaInt(_group_sequence(record, details)),
     "JMSDestination": lambda _, details, __: (details and details.destination) or None,
     "JMSDeliveryMode": lambda _, details, __: (

@@ -169,3 +169,10 @@ def test_other_protocols_set_the_group_sequence_by_header(header: pb.Header, seq
     record = pb.Record(headers=[header])
     assert selector_lookup(record)("JMSXGroupSeq") == sequence
     assert read_fields(record) == JmsFields(group_sequence=sequence, priority=0)
+
+
+def test_a_header_names_the_group_of_another_protocols_record() -> None:
+    record = pb.Record(key=b"key", headers=[pb.Header(name="JMSXGroupID", value=b"group")])
+    fields = read_fields(record)
+    assert (fields.group_id, fields.properties) == ("group", {})
+    assert compile_selector("JMSXGroupID = 'group'").matches(selector_lookup(record))
