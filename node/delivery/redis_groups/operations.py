@@ -22,6 +22,7 @@ from node.delivery.redis_groups.window import (
     WAIT_S,
     WINDOW_BATCHES,
     count_readable,
+    is_stopped_by_group,
     needs_scheduler,
 )
 from node.log.redis_streams import index
@@ -92,6 +93,9 @@ class RedisGroupLeader:
                 break
             if step.kind != _Step.KIND_READ_NEW:
                 raise LeaderNotReady("a transaction is acknowledging one of the entries")
+            if is_stopped_by_group(leader, self._router.catalog):
+                text = "a Redis consumer group cannot read the next message, which belongs to a"
+                raise RequestRefused("BAD_REQUEST", f"{text} message group")
         else:
             raise LeaderNotReady("the next entries are not ready for delivery")
         if result.limit:
@@ -200,9 +204,9 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
     """Counts a read as a use of the queue, or refuses it if the queue promises an order or
     exclusive use, which a consumer without a connection cannot honour."""
     settings = leader.settings()
-    for name in ("ordered_by_key", "message_groups", "single_active_consumer"):
+    for name in ("ordered_by_key", "single_active_consumer"):
         if getattr(settings, name):
-            text = f"a Redis client cannot read a subscription with the setting {name}"
+            text = f"a Redis consumer group cannot read a subscription with the setting {name}"
             raise RequestRefused("BAD_REQUEST", text)
     if leader.consumers.census.exclusive_session_id:
         raise RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")

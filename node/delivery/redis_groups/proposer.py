@@ -106,7 +106,9 @@ class StepProposer:
             change.steps.add().CopyFrom(step)
         if reads:
             change.window.SetInParent()
-            plan_window(leader, sum(step.count for step in reads), change.window)
+            plan_window(
+                leader, sum(step.count for step in reads), change.window, self._router.catalog
+            )
             add_stream_facts(leader, change.stream)
         if any(step.mode == _Step.MODE_ACKED for step in steps):
             add_needed_offset(self._router, local, change)

@@ -5,10 +5,12 @@ The state machine knows offsets but not ids, and it does not judge filters or du
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from heapq import nsmallest
 from math import inf
 
 from node.base.records.compression import COMPRESSED
+from node.delivery.dead_letters.targets import named_subscriptions
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.classification import needs_classification
 from node.log.redis_streams import index
@@ -17,6 +19,7 @@ from node.partition.redis_groups.context import StepContext
 from node.partition.redis_groups.ids import add_entry, add_ids
 from node.partition.redis_groups.reads import idle_entries
 from node.partition.redis_groups.table import ANY_STAMP
+from node.store.metadata.catalog import TopicCatalog
 from node.store.replica.store import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import pending_pb2 as pb
@@ -70,15 +73,55 @@ def count_readable(leader: QueueLeader, min_idle_ms: int | None = None) -> tuple
     return count, inf
 
 
-def plan_window(leader: QueueLeader, count: int, window: pb.ReadWindow) -> None:
-    """Fills the window with up to `count` entries: ready waiting ones, and then new ones."""
+def is_stopped_by_group(leader: QueueLeader, catalog: TopicCatalog) -> bool:
+    """Returns whether the next entry belongs to a message group, before which each window ends."""
+    if not leader.scheduler.groups.are_seen:
+        return False
+    allowed, unlimited = pb.ReadWindow(), pb.ReadWindow()
+    plan_window(leader, 1, allowed, catalog)
+    plan_window(leader, 1, unlimited, None)
+    return len(allowed.rows or allowed.fresh.offsets) < len(
+        unlimited.rows or unlimited.fresh.offsets
+    )
+
+
+def _before_groups(
+    leader: QueueLeader, catalog: TopicCatalog | None, row: RecordRow, offsets: Sequence[int]
+) -> Sequence[int]:
+    """Returns the offsets up to the first record of a message group, which no Redis consumer can
+    own. A subscription that JMS clients cannot address has only the promises of Redis."""
+    groups = leader.scheduler.groups
+    if catalog is None or not offsets or not groups.are_in(row):
+        return offsets
+    own = catalog.subscription_by_id(leader.queue.subscription_id)
+    topic = None if own is None else catalog.topic(own.topic)
+    if (
+        topic
+        and not leader.settings().message_groups
+        and own not in named_subscriptions(catalog, topic)
+    ):
+        return offsets
+    keys = groups.at(row, [offset - row.base_offset for offset in offsets])
+    return offsets[: next((at for at, key in enumerate(keys) if key is not None), None)]
+
+
+def plan_window(
+    leader: QueueLeader, count: int, window: pb.ReadWindow, catalog: TopicCatalog | None
+) -> None:
+    """Fills the window with up to `count` entries: ready waiting ones, and then new ones.
+
+    Without a `catalog`, it disregards message groups.
+    """
     window.seeks = leader.queue.seeks
-    room_bytes = _add_waiting(leader, min(count, _WAITING_MAX), window)
+    room_bytes = _add_waiting(leader, min(count, _WAITING_MAX), window, catalog)
     if room_bytes > 0:
-        window.is_complete = _add_fresh(leader, count - len(window.rows), room_bytes, window)
+        count -= len(window.rows)
+        window.is_complete = _add_fresh(leader, count, room_bytes, window, catalog)
 
 
-def _add_waiting(leader: QueueLeader, count: int, window: pb.ReadWindow) -> int:
+def _add_waiting(
+    leader: QueueLeader, count: int, window: pb.ReadWindow, catalog: TopicCatalog | None
+) -> int:
     """Returns how many bytes are left for other entries."""
     room_bytes, backlog, reader = READ_BYTES, leader.scheduler.backlog, leader.reader
     ready = [
@@ -90,16 +133,25 @@ def _add_waiting(leader: QueueLeader, count: int, window: pb.ReadWindow) -> int:
     for _, _, row_id, base_offset, bits in nsmallest(count, ready):
         for stored, share in reader.split(base_offset, bits):
             ids = index.row_ids(reader.store, stored)
-            for offset in offsets_of(base_offset, share):
+            offsets = offsets_of(base_offset, share)[: count - len(window.rows)]
+            for offset in (allowed := _before_groups(leader, catalog, stored, offsets)):
                 add_entry(window.waiting, ids[offset - stored.base_offset], offset)
                 window.rows.append(row_id)
                 room_bytes -= entry_bytes(stored)
                 if len(window.rows) == count or room_bytes <= 0:
                     return 0
+            if len(allowed) < len(offsets):
+                return 0
     return room_bytes
 
 
-def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.ReadWindow) -> bool:
+def _add_fresh(
+    leader: QueueLeader,
+    count: int,
+    room_bytes: int,
+    window: pb.ReadWindow,
+    catalog: TopicCatalog | None,
+) -> bool:
     """Returns whether the window reaches the end of the stream."""
     queue, store, settings = leader.queue, leader.reader.store, leader.settings()
     machine, first, is_complete = store.machine, queue.cursor, False
@@ -120,6 +172,7 @@ def _add_fresh(leader: QueueLeader, count: int, room_bytes: int, window: pb.Read
         if needs_classification(row_features(row), settings):
             break
         taken = live[: min(count - len(offsets), 1 + room_bytes // entry_bytes(row))]
+        taken = _before_groups(leader, catalog, row, taken)
         offsets += taken
         add_ids(window.fresh, index.ids_at(known, base, taken))
         room_bytes -= len(taken) * entry_bytes(row)
