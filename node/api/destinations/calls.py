@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.queue_rights import with_chosen_name
+from node.api.access.exchange_rights import dead_letter_rights
+from node.api.access.queue_rights import naming_subscriptions, with_chosen_name
 from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC, denied, missing_right
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
@@ -36,9 +37,11 @@ from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX, BatchL
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
+from node.delivery.push.source import LeasingSource, SettlingSource
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.transient.directory import reply_target
@@ -51,7 +54,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, RESERVED_PREFIX
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.names import escape
-from node.store.metadata.topics.queue_settings import subscription_config_of
+from node.store.metadata.topics.queue_settings import check_config, subscription_config_of
 from node.store.metadata.topics.subscription_settings import effective_config
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1.objects_pb2 import AuditedQueue
@@ -65,7 +68,15 @@ from quorumq.v1.queues_pb2 import (
 )
 from quorumq.v1.records_pb2 import Record
 
-__all__ = ["DestinationApi", "ExclusiveQueue", "NamedQueue", "SendTarget", "Topic", "dead_letters"]
+__all__ = [
+    "DestinationApi",
+    "ExclusiveQueue",
+    "NamedQueue",
+    "SendTarget",
+    "Topic",
+    "check_config",
+    "dead_letters",
+]
 
 
 # A subscriber that is not durable may fall this far behind.
@@ -172,6 +183,13 @@ class DestinationApi:
         if (handle := self._queues.known(queue.key)) is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {queue.name} was deleted")
         return handle
+
+    async def has_more_for(self, queue: NamedQueue, source: SettlingSource) -> bool:
+        """Returns whether a consumer of the queue, which has this source, can expect a message."""
+        handle = self._queues.known(queue.key)
+        return isinstance(handle, ReplicatedQueue) and (
+            await handle.has_more_for(cast(LeasingSource, source))
+        )
 
     def may_consume(self, topic: str, subscription: str | None, context: RequestContext) -> bool:
         return self._allows(context, Permission(Action.CONSUME, topic, subscription))
@@ -323,15 +341,17 @@ class DestinationApi:
             return queue
 
     async def open_queue(
-        self, name: str, context: RequestContext, *, is_auto_delete: bool = False
+        self, name: str, context: RequestContext, settings: QueueConfig | None = None
     ) -> NamedQueue:
-        """Creates a missing queue. With `is_auto_delete`, also one whose deletion is due."""
+        """Creates a missing queue. With checked `settings`, also one whose deletion is due."""
         if (queue := await self.find_queue(name, context)) is not None:
             with AS_REFUSALS:
-                if not is_auto_delete or await self.handle(queue).claim(context):
+                if settings is None or await self.handle(queue).claim(context):
                     return queue
         needed = [Permission(Action.ADMIN, context.queue_key(name))]
-        spec = _queue_spec(name, context, is_auto_delete=is_auto_delete)
+        if settings is not None:
+            needed += dead_letter_rights(self._catalog, context.namespace, settings)
+        spec = naming_subscriptions(_queue_spec(name, context, settings), context)
         return await self._declare_audited(name, spec, needed, context)
 
     async def open_dead_letter_queue(self, context: RequestContext) -> None:
@@ -590,23 +610,26 @@ def _seeing(topic: str, subscription: str | None = None) -> Permission:
 
 
 def _subscription_config(
-    name: str, *, has_groups: bool, is_auto_delete: bool = False
+    name: str, settings: QueueConfig | None = None, *, has_groups: bool
 ) -> pb.SubscriptionConfig:
     """Puts the settings into the policy, so that the plain declaration of an AMQP client fits."""
     policy = QueueConfig(priority_max=PRIORITY_MAX)
-    if name != DEAD_LETTER_QUEUE:
+    declared = QueueConfig(durable=True, message_groups=has_groups)
+    if settings is not None and name != DEAD_LETTER_QUEUE:  # That has other clients' messages.
+        declared.MergeFrom(settings)
+    if name != DEAD_LETTER_QUEUE and not declared.HasField("dead_letter_exchange"):
         policy.dead_letter_exchange = DEFAULT_EXCHANGE
         policy.dead_letter_routing_key = DEAD_LETTER_QUEUE
-    declared = QueueConfig(durable=True, auto_delete=is_auto_delete, message_groups=has_groups)
     config = subscription_config_of(declared, policy)
     if name == DEAD_LETTER_QUEUE:
         config.selector = _DEAD_LETTER_SELECTOR
     return config
 
 
-def _queue_spec(name: str, context: RequestContext, *, is_auto_delete: bool = False) -> QueueSpec:
-    is_auto_delete &= name != DEAD_LETTER_QUEUE  # It holds the messages of other clients.
-    config = _subscription_config(name, has_groups=True, is_auto_delete=is_auto_delete)
+def _queue_spec(
+    name: str, context: RequestContext, settings: QueueConfig | None = None
+) -> QueueSpec:
+    config = _subscription_config(name, settings, has_groups=True)
     spare = context.queue_key(name + QUEUE_SUFFIX)
     return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)
 

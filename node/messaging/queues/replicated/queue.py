@@ -11,7 +11,7 @@ from functools import partial
 from cluster import features
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.push.source import ConsumerOptions, MessageSource
+from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource
 from node.delivery.push.sources import ReplicatedSources
 from node.messaging.queues.handle import deletion_refusal
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -125,6 +125,16 @@ class ReplicatedQueue:
         if renew:  # Monitoring must not interrupt the leasing ahead.
             await self._quiesce()
         return await self.count(call, Deadline.of(call), renew=renew)
+
+    async def has_more_for(self, source: LeasingSource) -> bool:
+        """Returns whether a message is ready for one of the queue's sources, or on its way."""
+        (session_id, before), call = source.leased, BrokerCall()
+        request = CountQueueRequest(session_id=session_id)
+        info = await self._counted(self._services.views.count, request, call, Deadline.of(call))
+        known = max(before, source.leased[1])
+        return info is not None and (
+            info.ready_messages > 0 or info.unacknowledged_messages > known
+        )
 
     async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
         row = self._row

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from functools import partial
 
 from cluster import features
@@ -13,6 +15,7 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.unused import reap
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -89,6 +92,8 @@ class QueueViews:
 
     async def _count(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         leader = await self._leader(local, request.subscription_id)
+        if request.session_id:
+            return await _counts_of_session(leader, request.session_id)
         if request.is_poll:
             local.note_pull(request.subscription_id)
         return await _counts(local, leader, renew=request.renew)
@@ -151,6 +156,40 @@ async def _counts(local: LocalReplica, leader: QueueLeader, *, renew: bool) -> p
         withheld_messages=blocking.withheld_records if blocking else None,
         blocking_transaction_id=blocking.transaction_id if blocking else None,
     )
+
+
+async def _counts_of_session(leader: QueueLeader, session_id: str) -> pb.QueueInfo:
+    """Returns whether a record is ready for the session, and how many are leased to it."""
+    if (consumer := leader.consumers.get(session_id)) is None:  # It has yet to attach here.
+        return pb.QueueInfo(ready_messages=leader.scheduler.ready_records)
+    supply = leader.supply.current
+    is_ready = supply.records > 0 or (supply.is_partial and leader.scheduler.ready_records > 0)
+    if leader.consumers.active_session_id not in ("", session_id):
+        is_ready = False
+    elif consumer.has_offer:
+        is_ready = True
+    elif consumer.selector:
+        is_ready = await _may_find_match(leader, consumer)
+    return pb.QueueInfo(
+        ready_messages=int(is_ready),
+        unacknowledged_messages=_leased_to(leader, consumer),
+    )
+
+
+def _leased_to(leader: QueueLeader, consumer: AttachedConsumer) -> int:
+    return leader.queue.held_by.get(consumer.number, 0) + consumer.proposed_records
+
+
+async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bool:
+    """Waits briefly for the scan of the consumer's selector to find a record or to see them all."""
+    targeting, leased = leader.scheduler.targeting, _leased_to(leader, consumer)
+    with suppress(TimeoutError), targeting.searching(consumer.selector, consumer.limits) as scan:
+        async with asyncio.timeout(_CATCH_UP_S):
+            while not (scan.has_match or leader.has_ended):
+                if targeting.is_exhausted(scan) or _leased_to(leader, consumer) > leased:
+                    return consumer.has_offer
+                await leader.supply.next_update()
+    return True
 
 
 async def _route_dead_letters(leader: QueueLeader) -> None:

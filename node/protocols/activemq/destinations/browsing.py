@@ -44,14 +44,6 @@ async def browse(
                 yield found
 
 
-async def has_match(parts: ClientParts, queue: NamedQueue, selector: str) -> bool:
-    """Returns whether a ready message may match. It looks at a bounded part of the queue."""
-    request = browse_request(queue, [pb.RECORD_STATE_WAITING], selector)
-    request.page_size = 1
-    page = await parts.api.admin.browse_records(request, parts.new_context())
-    return bool(page.records or page.next_page_token)
-
-
 async def _complete(parts: ClientParts, topic: str, found: pb.BrowsedRecord) -> bool:
     """Returns False if the record has been consumed and removed meanwhile."""
     request = pb.GetRecordRequest(

@@ -79,7 +79,6 @@ class Feed:
         self.held = 0  # the messages that it has delivered and that are not settled yet
         # This returns whether a message may arrive soon, where the source's count is not enough.
         self.may_have_more: Callable[[], Awaitable[bool]] | None = None
-        self.has_waited = False  # The present pull has waited for a message in transit.
         self._sink = sink
         self._wall_ms = parts.api.wall_ms
         is_no_local = sink.options.is_no_local and origin.destination.is_topic

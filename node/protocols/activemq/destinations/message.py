@@ -7,6 +7,7 @@ from enum import IntEnum
 
 from node.base.filters.java_values import PropertyValue
 from node.protocols.activemq.destinations.destination import Destination
+from quorumq.v1.queues_pb2 import QueueConfig
 
 DEFAULT_PRIORITY = 4
 
@@ -57,3 +58,4 @@ class Message:
     original_destination: Destination | None = None
     # An adapter gets these bytes back unchanged. Any producer may have written them.
     extra: bytes = b""
+    new_queue: QueueConfig | None = None  # the settings of a queue that this send creates

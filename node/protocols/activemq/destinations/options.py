@@ -8,6 +8,7 @@ from typing import Protocol
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import Message
+from quorumq.v1.queues_pb2 import QueueConfig
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,7 +26,7 @@ class SubscribeOptions:
     # A topic's messages are left out if their id begins with the connection's id and a colon.
     is_no_local: bool = False
     durable_name: str = ""  # needs a client id
-    is_auto_delete: bool = False  # A queue that it creates is deleted with its last consumer.
+    new_queue: QueueConfig | None = None  # the settings of a queue that it creates
     is_browser: bool = False  # Its messages need no acknowledgement, but count for `prefetch`.
 
 

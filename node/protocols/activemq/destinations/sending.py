@@ -22,6 +22,7 @@ from node.protocols.activemq.destinations.scheduling import (
 )
 from node.protocols.activemq.destinations.targets import Copy, SendTargets
 from node.protocols.activemq.destinations.transactions import Transaction
+from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 SendListener = Callable[[DestinationError | None], None]
@@ -78,11 +79,15 @@ class Sender:
             return self._send_slowly(message, done, within, is_repeatable)
         return self._accept(message, copies, done, within, is_repeatable)
 
-    async def prepare(self, destination: Destination) -> tuple[Copy, ...]:
+    async def prepare(
+        self, destination: Destination, new_queue: QueueConfig | None = None
+    ) -> tuple[Copy, ...]:
         """Returns the destination's copies once they can be sent. Raises DestinationError."""
         with as_errors():
             publisher = await self.publisher()
-            copies = await self._parts.patiently(partial(self._targets.open, destination))
+            copies = await self._parts.patiently(
+                partial(self._targets.open, destination, new_queue)
+            )
             for copy in copies:
                 await publisher.admit(copy.target.route)
         return copies
@@ -109,11 +114,11 @@ class Sender:
                 publisher = await self.publisher()
                 if not publisher.has_room:
                     await publisher.room()
-            copies = await self.prepare(message.destination)
+            copies = await self.prepare(message.destination, message.new_queue)
             if is_scheduled(message) and lacks_holding_queue(message, copies):
                 with as_errors():
                     await self._parts.patiently(partial(self._targets.open_holding_queues, copies))
-                copies = await self.prepare(message.destination)
+                copies = await self.prepare(message.destination, message.new_queue)
         except DestinationError as error:
             _fail(error, done, within)
             return

@@ -22,7 +22,6 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.browsing import (
     Browser,
-    has_match,
     replicated_messages,
     temporary_messages,
 )
@@ -109,8 +108,7 @@ class FeedAttacher:
             if member.is_topic:
                 await self._api.open_topic(member.name, context)
             else:
-                is_auto_delete = self._options.is_auto_delete and not self._options.is_browser
-                await self._api.open_queue(member.name, context, is_auto_delete=is_auto_delete)
+                await self._api.open_queue(member.name, context, self._options.new_queue)
 
     # --- what to read ----------------------------------------------------------------------------
 
@@ -217,7 +215,6 @@ class FeedAttacher:
             if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
                 await self._api.find_queue(storage.name, context)
             feed.drops_rejected = not dead_letters(storage) and storage.name != DEAD_LETTER_QUEUE
-            feed.may_have_more = partial(self._may_have_more, storage, feed)
             consumption = await self._parts.api.consuming.consume(
                 self._api.handle(storage),
                 feed,
@@ -225,6 +222,7 @@ class FeedAttacher:
                 selector=self._queue_selector,
                 takes_over=self._options.is_exclusive,
             )
+            feed.may_have_more = partial(self._api.has_more_for, storage, consumption.source)
         else:
             is_new = storage.number > self._last_old_topic and not storage.restored_by
             consumption = await self._api.follow(
@@ -252,19 +250,6 @@ class FeedAttacher:
         feed.attached(consumption)
         feed.may_have_more = _nothing  # A queue in memory has delivered before `wake` returns.
         self._subscription.add_feed(queue.storage_id, feed)
-
-    async def _may_have_more(self, queue: NamedQueue, feed: Feed) -> bool:
-        context = self._parts.new_context()
-        if (info := await self._api.handle(queue).describe(context, renew=False)) is None:
-            return False
-        if info.ready_messages and (
-            not self._queue_selector or await has_match(self._parts, queue, self._queue_selector)
-        ):
-            return True
-        # A message that is on its way here is no longer ready. It gets one more wait.
-        is_in_transit = info.unacknowledged_messages > feed.held and not feed.has_waited
-        feed.has_waited = is_in_transit
-        return is_in_transit
 
     # --- browsing --------------------------------------------------------------------------------
 

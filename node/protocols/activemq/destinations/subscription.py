@@ -18,6 +18,7 @@ from node.api.queues.ledger import (
 from node.base.background.timing import wait_at_most
 from node.base.filters.jms_fields import EXPIRED_CAUSE
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.feeds import Delivered, Feed
 from node.protocols.activemq.destinations.message import Message
@@ -29,6 +30,7 @@ from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 UNACKNOWLEDGED_MAX = 100_000
 _DRAIN_S, _DRAIN_ATTEMPTS = 0.25, 8
+_FIRST_DELIVERY_S = 1.0
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND")
 
 
@@ -76,6 +78,7 @@ class Subscription:
         self._wakes = 0
         self._start: asyncio.Event | None = None
         self._delivery: asyncio.Event | None = None
+        self._first_delivery: asyncio.Event | None = None
 
     @property
     def unacknowledged(self) -> int:
@@ -142,14 +145,26 @@ class Subscription:
     async def drain(self) -> None:
         """Serves a pull: returns when the receiver has no room or no message is ready for it."""
         self._delivery = delivery = self._delivery or asyncio.Event()
-        for feed in self.feeds.values():
-            feed.has_waited = False
-        with suppress(RequestRefused):  # Without a leader, no message is ready.
-            for _ in range(_DRAIN_ATTEMPTS):
-                delivery.clear()
-                if self.room() <= 0 or not await self._may_have_more() or self.room() <= 0:
-                    return
-                await wait_at_most(_DRAIN_S, delivery.wait())
+        for _ in range(_DRAIN_ATTEMPTS):
+            delivery.clear()
+            if self.room() <= 0 or not await self._may_have_more() or self.room() <= 0:
+                return
+            await wait_at_most(_DRAIN_S, delivery.wait())
+
+    async def start_and_await_delivery(self) -> None:
+        """Wakes a new subscription, and returns once it has delivered a message or its queues have
+        none for it. A topic without a queue has nothing that was sent earlier."""
+        self.wake()
+        if self.room() <= 0 or not any(feed.may_have_more for feed in self.feeds.values()):
+            return
+        self._first_delivery = first = asyncio.Event()
+        if (draining := self._parts.start(self.drain(), "first delivery")) is not None:
+            draining.add_done_callback(lambda _: first.set())
+            try:
+                await wait_at_most(_FIRST_DELIVERY_S, first.wait())
+            finally:
+                self._first_delivery = None
+                draining.cancel()
 
     async def withdraw(self) -> None:
         """Follows the end of a pull that got nothing. It returns when the queues know that the
@@ -219,6 +234,8 @@ class Subscription:
             self._ledger.outstanding[tag] = delivered
         if self._delivery is not None:
             self._delivery.set()
+        if self._first_delivery is not None:
+            self._first_delivery.set()
         self.receiver.deliver(message, tag, redeliveries)
 
     def feed_ended(self, feed: Feed, why: RequestRefused) -> None:
@@ -257,10 +274,12 @@ class Subscription:
             feed.wake()
 
     async def _may_have_more(self) -> bool:
-        for feed in list(self.feeds.values()):
-            if await (feed.may_have_more or feed.source.count_ready)():
-                return True
-        return False
+        """Without a leader, no message is ready."""
+
+        async def ask(feed: Feed) -> bool:
+            return bool(await (feed.may_have_more or feed.source.count_ready)())
+
+        return True in await ask_all(list(self.feeds.values()), ask)
 
     def _restore(self, held: Held) -> None:
         self._ledger.restore(held)

@@ -19,6 +19,7 @@ from node.protocols.activemq.destinations.naming import (
     members_of,
     virtual_subscriber,
 )
+from quorumq.v1.queues_pb2 import QueueConfig
 
 COPIES_MAX = 1_000
 _CACHED_MAX = 10_000
@@ -76,7 +77,9 @@ class SendTargets:
             return self._find(destination, members, context, is_open=False)
         return copies
 
-    async def open(self, destination: Destination, context: RequestContext) -> tuple[Copy, ...]:
+    async def open(
+        self, destination: Destination, new_queue: QueueConfig | None, context: RequestContext
+    ) -> tuple[Copy, ...]:
         namespace = context.namespace
         await self._api.join()
         await require_visible(self._api, members_of(destination), Action.PRODUCE, context)
@@ -87,7 +90,7 @@ class SendTargets:
         await self._api.catch_up(context, is_thorough=True)
         for member in await self._work.run(self._members(destination, context)):
             if self._copy(namespace, member, is_open=False) is None:
-                await self._create(member, context)
+                await self._create(member, new_queue, context)
         self.known(destination, context)  # This discards the results of an older catalog.
         version = self._api.version
         members = await self._work.run(self._members(destination, context))
@@ -157,14 +160,17 @@ class SendTargets:
         is_shared = queue is None or subscriber_of(queue) is not None
         return member.name + DIRECT_SUFFIX if is_shared else member.name
 
-    async def _create(self, member: Destination, context: RequestContext) -> None:
+    async def _create(
+        self, member: Destination, new_queue: QueueConfig | None, context: RequestContext
+    ) -> None:
         if member.is_temporary:
             text = f"Cannot publish to a deleted Destination: {member}"
             raise DestinationError(Problem.INVALID_DESTINATION, text)
         if member.kind is Kind.TOPIC:
             await self._api.open_topic(member.name, context)
             return
-        await self._api.open_queue(self._queue_name(context.namespace, member), context)
-        if (subscriber := virtual_subscriber(member)) is not None:
+        name, subscriber = self._queue_name(context.namespace, member), virtual_subscriber(member)
+        await self._api.open_queue(name, context, None if subscriber else new_queue)
+        if subscriber is not None:
             with ignoring("PERMISSION_DENIED"):  # In that case, its first consumer subscribes.
                 await self._api.open_subscriber(subscriber, context)

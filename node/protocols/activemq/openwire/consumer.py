@@ -21,6 +21,8 @@ from node.protocols.activemq.openwire.message_codec import dispatch_steps, wire_
 
 PREFETCH_MAX = 32_767
 REMEMBERED_GROUPS_MAX = 1_024
+# The client hands a message to its consumer in another thread, which `receiveNoWait` would outrun.
+_HAND_OVER_S = 0.003
 _PULL_S_MAX = 365 * 86_400.0
 
 
@@ -46,6 +48,12 @@ class WireConsumer:
 
     def set_prefetch(self, prefetch: int) -> None:
         self.prefetch = min(max(prefetch, 0), PREFETCH_MAX)
+
+    async def start(self) -> None:
+        """Returns when the client has the first message, or none is ready for it."""
+        await self.subscription.start_and_await_delivery()
+        if len(self.held):
+            await asyncio.sleep(_HAND_OVER_S)
 
     def pull(self, timeout_ms: int, catch_up: Callable[[], Awaitable[None]]) -> None:
         """Asks for one message. `catch_up` waits for the connection's own earlier commands."""

@@ -21,6 +21,7 @@ from node.protocols.activemq.openwire.consumer import WireConsumer
 from node.protocols.activemq.openwire.errors import (
     JavaException,
     MalformedFrame,
+    error_of,
     illegal_state,
     over_limit,
     unsupported,
@@ -64,20 +65,33 @@ class Consuming:
         # Automatic acknowledgements come one by one. This has the last tag of each run of them.
         self._runs: dict[WireConsumer, int] = {}
 
-    async def add(self, info: c.OpenConsumer) -> None:
+    async def add(self, info: c.OpenConsumer, asked: Asked) -> None:
+        """Responds after the first waiting message, because the timeout of `receive` begins with
+        the response, and Spring's JmsTemplate opens a consumer for each message."""
+        try:
+            consumer = await self._open(info)
+        except Exception as failure:
+            self._link.fail(asked, error_of(failure))
+            return
+        if consumer is None or asked is None or not consumer.prefetch or info.is_browser:
+            self._link.answer(asked)
+        else:
+            self._link.run_beside(asked, consumer.start)
+
+    async def _open(self, info: c.OpenConsumer) -> WireConsumer | None:
         """Accepts a consumer that exists, which a client repeats if it fails over meanwhile."""
         key, destination = _key_of(info.consumer), required_destination(info.destination)
         if info.is_network or info.bridge_filter is not None:
             raise unsupported("networks of brokers")
         if key in self.consumers or key in self._advisories:
-            return
+            return None
         if kinds := watched_kinds(destination):
             if len(self._advisories) >= WATCHERS_MAX:
                 raise over_limit(f"a connection may have {WATCHERS_MAX} consumers of advisories")
             assert info.consumer is not None
             watcher = TemporaryAdvisories(self._link, self._client, info.consumer, kinds)
             self._advisories[key] = watcher
-            return
+            return None
         selector = whole_text(info.selector, JavaException.INVALID_SELECTOR, "the selector")
         name = whole_text(info.subscription_name, JavaException.INVALID_DESTINATION, "the name")
         options = SubscribeOptions(
@@ -98,6 +112,7 @@ class Consuming:
         consumer.subscription = await self._client.subscribe(options, consumer)
         self.consumers[key] = consumer
         self._with_more_room[consumer] = None
+        return consumer
 
     async def catch_up(self) -> None:
         """Waits until the connection's earlier sends and settlements have taken effect."""

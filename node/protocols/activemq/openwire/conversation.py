@@ -46,7 +46,7 @@ class Conversation:
         elif isinstance(command, c.ProducerInfo):
             self.producing.add(command, asked)
         elif isinstance(command, c.OpenConsumer):
-            link.run_alone(asked, partial(self.consuming.add, command))
+            link.run_alone(None, partial(self.consuming.add, command, asked))
         elif isinstance(command, c.DestinationInfo):
             link.run_alone(asked, partial(self._change_destination, command))
         elif isinstance(command, c.RemoveSubscriptionInfo):

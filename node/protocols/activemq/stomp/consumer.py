@@ -15,6 +15,7 @@ from node.protocols.activemq.destinations.subscription import Subscription
 from node.protocols.activemq.stomp.frames import Frame, SentHeaders, StompError, Version, quoted
 from node.protocols.activemq.stomp.messages import headers_of
 from node.protocols.activemq.stomp.names import DestinationNames
+from node.protocols.activemq.stomp.queue_settings import queue_settings
 
 # These are ActiveMQ's defaults.
 QUEUE_PREFETCH, TOPIC_PREFETCH, DURABLE_PREFETCH, BROWSER_PREFETCH = 1_000, 32_767, 100, 500
@@ -66,7 +67,7 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
         priority=frame.number("activemq.priority", 0, bits=8),
         is_no_local=frame.flag("activemq.noLocal"),
         durable_name=durable,
-        is_auto_delete=frame.flag("auto-delete"),
+        new_queue=None if is_browser or destination.is_topic else queue_settings(frame),
         is_browser=is_browser,
     )
 

@@ -6,6 +6,8 @@ from node.base.filters.java_values import JavaFloat, PropertyValue
 from node.protocols.activemq.destinations.message import DEFAULT_PRIORITY, BodyType, Message
 from node.protocols.activemq.stomp.frames import Frame, StompError, quoted
 from node.protocols.activemq.stomp.names import DestinationNames
+from node.protocols.activemq.stomp.queue_settings import queue_settings
+from quorumq.v1.queues_pb2 import QueueConfig
 
 _PRIORITY_MAX = 9
 # These are fields of the message, belong to the frame, or could be mistaken for the broker's.
@@ -52,7 +54,15 @@ def message_of(frame: Frame, names: DestinationNames, message_id: str, now_ms: i
         expires_at_ms=max(frame.number("expires", 0), 0),
         group_id=headers.get("JMSXGroupID"),
         group_sequence=frame.number("JMSXGroupSeq", 0, bits=32),
+        new_queue=_new_queue(frame),
     )
+
+
+def _new_queue(frame: Frame) -> QueueConfig | None:
+    try:
+        return queue_settings(frame)
+    except StompError:  # In ActiveMQ, such a header is a property that may mean anything.
+        return None
 
 
 def _body_type(headers: dict[str, str]) -> BodyType:
