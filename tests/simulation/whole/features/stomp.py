@@ -11,13 +11,13 @@ from tests.simulation.whole.ledger import now
 _TRANSACTION = "STOMP transaction"
 
 
-def _is_served(world):
+def is_served(world):
     versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
     return min(versions, default=0) >= features.SELECTORS
 
 
 @asynccontextmanager
-async def _connected(world, random):
+async def connected(world, random):
     node_id, websocket = (await world.some_node(random)).node_id, random.random() < 0.2
     client = StompCluster.socket(world.cluster, node_id, websocket=websocket)
     try:
@@ -44,10 +44,10 @@ def _send(client, message, **headers):
 
 
 async def produce(world, random, route):
-    if route.exchange or not _is_served(world):
+    if route.exchange or not is_served(world):
         return
     with world.tolerating(StompFailure):
-        async with _connected(world, random) as client:
+        async with connected(world, random) as client:
             for batch in world.batches(random, route, "STOMP", "priority", "delay_ms"):
                 receipts = [_send(client, message) for message in batch]
                 try:
@@ -62,12 +62,12 @@ async def produce(world, random, route):
 
 
 async def consume(world, random, queue):
-    if not _is_served(world):
+    if not is_served(world):
         return
     settle = _forward if random.random() < 0.3 else _settle
     name, opened_at = world.name("STOMP"), now()
     try:
-        async with _connected(world, random) as client:
+        async with connected(world, random) as client:
             window = {"prefetchSize": random.choice([1, 3, 20])}
             await client.subscribe(f"/queue/{queue.name}", "client-individual", activemq=window)
             ends_at, taken_at = min(world.ends_at, now() + random.uniform(0.3, 2.5)), opened_at

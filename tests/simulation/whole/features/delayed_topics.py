@@ -1,0 +1,69 @@
+"""Sends delayed messages to a topic over STOMP, and checks that each is stored there once."""
+
+import asyncio
+from collections import Counter
+
+from cluster import features
+from quorumq.errors import QuorumqError
+from tests.simulation.schedules.harness import read
+from tests.simulation.stomp.client import StompFailure
+from tests.simulation.whole.features.stomp import connected
+from tests.simulation.whole.ledger import NEVER, now
+
+_TOPIC = "reminders"
+_DELAYS_MS = (200, 1_000, 2_500)
+_DUE_WITHIN_S = 120
+
+
+async def operate(world, random):
+    versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
+    if random.random() < 0.5 or min(versions, default=0) < features.DELAYED_TOPICS:
+        return
+    confirmed_at = {}  # This has the messages that may be stored.
+    with world.tolerating(QuorumqError):
+        await world.client.admin.create_topic(_TOPIC, partitions=random.choice([1, 2]))
+        world.before_drain.append(lambda: _check(world, confirmed_at, NEVER))
+        world.after_restore.append(lambda one: _check(one, confirmed_at, one.ledger.complete_until))
+        for _ in world.rounds(random):
+            with world.tolerating(StompFailure):
+                async with connected(world, random) as client:
+                    await _send(world, random, client, confirmed_at)
+            if random.random() < 0.15:
+                await world.client.admin.alter_topic(_TOPIC, partitions=3)
+            await world.pause(random)
+
+
+async def _send(world, random, client, confirmed_at):
+    values = [world.name("reminder").encode() for _ in range(random.choice([1, 4]))]
+    ending = random.choice([None, None, "COMMIT", "ABORT"])
+    if ending != "ABORT":
+        confirmed_at.update(dict.fromkeys(values, NEVER))
+    if ending:
+        client.send("BEGIN", transaction="t")
+    for value in values:
+        await client.publish(
+            f"/topic/{_TOPIC}",
+            value,
+            AMQ_SCHEDULED_DELAY=random.choice(_DELAYS_MS),
+            JMSXGroupID=random.choice([None, "a", "b"]),
+            transaction=ending and "t",
+        )
+    if ending:
+        await client.call(ending, transaction="t")
+    if ending != "ABORT":
+        confirmed_at.update(dict.fromkeys(values, now()))
+
+
+async def _check(world, confirmed_at, complete_until):
+    if not (owed := {value for value, at in confirmed_at.items() if at < complete_until}):
+        return
+    give_up_at = now() + _DUE_WITHIN_S
+    while True:
+        await asyncio.sleep(max(_DELAYS_MS) / 1000)
+        counts = Counter(record.value for record in await read(world.client, _TOPIC))
+        if owed <= counts.keys() or now() > give_up_at:
+            break
+    world.facts["delayed message of a topic"] += counts.total()
+    for value in sorted(owed | counts.keys()):
+        if counts[value] != (value in confirmed_at):
+            world.violations.append(("delayed topic", f"{value} is stored {counts[value]} times"))
