@@ -253,7 +253,6 @@ class LeaseReserves(LeaderPart):
         """Returns whether other records or other consumers must be served first."""
         return bool(
             self._isolation.is_active
-            or self._scheduler.supply.priority
             or self._consumers.selector.priority_min
             or self._consumers.active_session_id
         )

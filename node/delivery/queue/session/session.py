@@ -174,11 +174,6 @@ class ConsumeSession:
     def pause(self, partition: int, is_paused: bool) -> None:
         self._credit.pause((partition,), is_paused)
 
-    def settle(self, settle: pb.Settle, *, is_repeat: bool = False) -> None:
-        """Sends settlements that name their ranges. The owner bounds how many are unanswered."""
-        if self._phase is not _ENDED:
-            self._settle(settle, delay_s=_ERROR_RETRY_S if is_repeat else 0)
-
     def settle_directly(
         self,
         partition: int,
@@ -293,13 +288,13 @@ class ConsumeSession:
             _lease(one) in whole for before in self._settles.values() for one in before.settlements
         )
 
-    def _settle(self, settle: pb.Settle, *, delay_s: float = 0) -> None:
+    def _settle(self, settle: pb.Settle) -> None:
         """Raises RequestRefused if a settlement is malformed."""
         subscription_id = self._consumer.subscription_id
         plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
-        is_ack = not delay_s and all(one.HasField("ack") for one in settle.settlements)
+        is_ack = all(one.HasField("ack") for one in settle.settlements)
         self._note_settle(is_ack)
-        self._send(settle, plan, is_ack=is_ack, delay_s=delay_s)
+        self._send(settle, plan, is_ack=is_ack)
 
     def _settle_single_ack(self, settle: pb.Settle) -> bool:
         """Returns False if the request is of another kind, or has to wait."""
