@@ -103,8 +103,10 @@ class ConsumeLink:
         self._leaderless_since: float | None = None
         self._damage: dict[int, str] = {}  # by partition, as the program was told
         self._tasks = Tasks(report)
+        # A window that adapts begins at its maximum here, and grows if the consumer is fast.
+        self._has_small_window = opening.window_records <= SMALL_WINDOW
         self._switch = LightStreamSwitch(self._tasks, self._wake_writer)
-        self._moves_to: Channel | None = None  # set once the consumer has ended its stream for that
+        self._moves_to: Channel | None = None  # set when the stream ends in order to move there
         self._is_light = False  # The current stream is on the light channel.
 
     async def run(self) -> None:
@@ -234,7 +236,7 @@ class ConsumeLink:
             raise
 
     async def _leave(self, stream: _Stream, light: Channel) -> None:
-        """Lets the node answer and end the stream, so that two never count against a quota."""
+        """Lets the node answer and end the stream, so that nothing has to be sent again."""
         self._moves_to = light
         await stream.done_writing()
         await asyncio.sleep(LEAVE_S_MAX)
@@ -291,8 +293,7 @@ class ConsumeLink:
                 self._inbox.take(delivery, self.settler)
                 if delivery.lease_id:
                     self._queued[delivery.partition] = None
-                    if self.settler.window_records <= SMALL_WINDOW:
-                        self._switch.count_delivery()
+                    self._switch.count_delivery()
             elif event == "opened":
                 self._opened(node, response.opened)
                 responses.limit_silence(partial(self._silence_s_max, response.opened))
@@ -353,7 +354,7 @@ class ConsumeLink:
 
     def _opened(self, node: NodeConnection, opened: messaging_pb2.Opened) -> None:
         node.succeeded()
-        if opened.allows_second_connection and not self._is_light:
+        if self._has_small_window and opened.allows_second_connection and not self._is_light:
             self._switch.watch(node.channel)
         self._inbox.clock.synchronize(opened.sent_at_ms)
         self._losses.session_opened(opened.session_timeout_ms)
