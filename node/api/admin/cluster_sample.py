@@ -57,8 +57,8 @@ async def merge_samples(
         merged.cost += (1 + topic.partitions) * (1 + len(rows))
         await pace.spend(_ITEM_US)
         for row in rows:
-            shares = parts.get(row.number, [])
-            merged.subscriptions.append(_subscription(router.catalog, topic, row, shares))
+            own_parts = parts.get(row.number, [])
+            merged.subscriptions.append(_subscription(router.catalog, topic, row, own_parts))
             await census.add_source(row, merged.subscriptions[-1])
             await pace.spend(_ITEM_US)
     for one in merged.topics:
