@@ -12,7 +12,7 @@ from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.secured import refused
-from tests.simulation.api.test_routed_letters import bind, create
+from tests.simulation.api.test_routed_letters import bind, create, keyed
 from tests.simulation.policies.harness import delete_policy, effective, impact_of, set_policy
 
 
@@ -96,19 +96,21 @@ async def test_a_subscription_has_its_topics_name_and_keeps_its_dead_letter_topi
 
 
 @simulated(nodes=1)
-async def test_retention_applies_to_topics_but_not_to_queues(cluster):
+async def test_retention_applies_to_topics_but_not_to_queues_or_tables(cluster):
     await create(cluster, "events", "", retention_ms=2_000)
     await create(cluster, "log", "")
+    await create(cluster, "table", "", compaction=True)
     queue = await declared(cluster, "letters")
     await set_policy(cluster, "^events", name="longer", priority=1, retention_ms=0)
-    for name in ("events", "log", "letters"):
-        await Declared(cluster, name).publish(*numbers(5))
+    for name in ("events", "log", "table", "letters"):
+        await Declared(cluster, name).publish(*keyed(5))
     await asyncio.sleep(20)
     with refused("OPERATION_CONFLICT", "would delete 5 messages"):
         await set_policy(cluster, retention_ms=1_000, allow_data_loss=False)
     await set_policy(cluster, retention_ms=1_000)
     await asyncio.sleep(20)
     assert len(await stored(api_of(cluster), "events")) == 5
+    assert len(await stored(api_of(cluster), "table")) == 5
     assert not await stored(api_of(cluster), "log")
     assert await queue.values() == numbers(5)
     with refused("OPERATION_CONFLICT", "would delete 5 messages"):

@@ -33,12 +33,14 @@ _FACTOR, _ALTERNATE = "replication_factor", "alternate_exchange"
 def topic_values(topic: Topic, subject: Subject | None, matched: Matched) -> Settings:
     """Returns what applies to a topic under these policies.
 
-    A queue's topic takes no retention from them, which would delete the backlog unnoticed.
+    A queue's topic takes no retention from them, which would delete the backlog unnoticed. Nor
+    does a compacted topic without a limit of its own, which would lose the values of old keys.
     """
-    own = values_of(TopicConfig.FromString(topic.settings), RETENTION_FIELDS)
-    own[_FACTOR] = topic.replication_factor
+    config = TopicConfig.FromString(topic.settings)
+    own = {**values_of(config, RETENTION_FIELDS), _FACTOR: topic.replication_factor}
     is_topic = subject is not None and subject.kind is ResourceKind.TOPIC
-    fields = (_FACTOR, *RETENTION_FIELDS) if is_topic else (_FACTOR,)
+    is_table = config.compaction and not (config.retention_ms or config.retention_bytes)
+    fields = (_FACTOR, *RETENTION_FIELDS) if is_topic and not is_table else (_FACTOR,)
     return combine(with_source(own, OWN), matched, fields, own=own)
 
 
