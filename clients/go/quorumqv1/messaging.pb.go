@@ -3363,6 +3363,7 @@ type OpenSession struct {
 	AcceptAttachedSettled bool                   `protobuf:"varint,17,opt,name=accept_attached_settled,json=acceptAttachedSettled,proto3" json:"accept_attached_settled,omitempty"`
 	AcceptMoreSettled     bool                   `protobuf:"varint,18,opt,name=accept_more_settled,json=acceptMoreSettled,proto3" json:"accept_more_settled,omitempty"`
 	Selector              string                 `protobuf:"bytes,19,opt,name=selector,proto3" json:"selector,omitempty"`
+	AcceptMoreAttached    bool                   `protobuf:"varint,20,opt,name=accept_more_attached,json=acceptMoreAttached,proto3" json:"accept_more_attached,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -3528,6 +3529,13 @@ func (x *OpenSession) GetSelector() string {
 		return x.Selector
 	}
 	return ""
+}
+
+func (x *OpenSession) GetAcceptMoreAttached() bool {
+	if x != nil {
+		return x.AcceptMoreAttached
+	}
+	return false
 }
 
 type SetWindow struct {
@@ -3937,16 +3945,17 @@ func (*ConsumeRequest_Close) isConsumeRequest_Command() {}
 func (*ConsumeRequest_Heartbeat) isConsumeRequest_Command() {}
 
 type Opened struct {
-	state               protoimpl.MessageState `protogen:"open.v1"`
-	SessionId           string                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
-	TopicId             string                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	SubscriptionId      string                 `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
-	SessionTimeoutMs    int64                  `protobuf:"varint,4,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
-	NodeId              uint64                 `protobuf:"varint,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	HeartbeatIntervalMs int64                  `protobuf:"varint,6,opt,name=heartbeat_interval_ms,json=heartbeatIntervalMs,proto3" json:"heartbeat_interval_ms,omitempty"`
-	SentAtMs            int64                  `protobuf:"varint,7,opt,name=sent_at_ms,json=sentAtMs,proto3" json:"sent_at_ms,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	state                  protoimpl.MessageState `protogen:"open.v1"`
+	SessionId              string                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
+	TopicId                string                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	SubscriptionId         string                 `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
+	SessionTimeoutMs       int64                  `protobuf:"varint,4,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
+	NodeId                 uint64                 `protobuf:"varint,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	HeartbeatIntervalMs    int64                  `protobuf:"varint,6,opt,name=heartbeat_interval_ms,json=heartbeatIntervalMs,proto3" json:"heartbeat_interval_ms,omitempty"`
+	SentAtMs               int64                  `protobuf:"varint,7,opt,name=sent_at_ms,json=sentAtMs,proto3" json:"sent_at_ms,omitempty"`
+	AllowsSecondConnection bool                   `protobuf:"varint,8,opt,name=allows_second_connection,json=allowsSecondConnection,proto3" json:"allows_second_connection,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *Opened) Reset() {
@@ -4026,6 +4035,13 @@ func (x *Opened) GetSentAtMs() int64 {
 		return x.SentAtMs
 	}
 	return 0
+}
+
+func (x *Opened) GetAllowsSecondConnection() bool {
+	if x != nil {
+		return x.AllowsSecondConnection
+	}
+	return false
 }
 
 type Assigned struct {
@@ -4851,7 +4867,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vnext_offset\x18\x03 \x01(\x04R\n" +
-	"nextOffset\"\xcf\x06\n" +
+	"nextOffset\"\x81\a\n" +
 	"\vOpenSession\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x12\"\n" +
@@ -4875,7 +4891,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\flast_offsets\x18\x10 \x03(\v2\x16.quorumq.v1.LastOffsetR\vlastOffsets\x126\n" +
 	"\x17accept_attached_settled\x18\x11 \x01(\bR\x15acceptAttachedSettled\x12.\n" +
 	"\x13accept_more_settled\x18\x12 \x01(\bR\x11acceptMoreSettled\x12\x1a\n" +
-	"\bselector\x18\x13 \x01(\tR\bselectorB\v\n" +
+	"\bselector\x18\x13 \x01(\tR\bselector\x120\n" +
+	"\x14accept_more_attached\x18\x14 \x01(\bR\x12acceptMoreAttachedB\v\n" +
 	"\t_topic_idB\x12\n" +
 	"\x10_subscription_idB\r\n" +
 	"\v_session_idB\v\n" +
@@ -4905,7 +4922,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x06resume\x18\x06 \x01(\v2\x1c.quorumq.v1.ResumePartitionsH\x00R\x06resume\x120\n" +
 	"\x05close\x18\a \x01(\v2\x18.quorumq.v1.CloseSessionH\x00R\x05close\x125\n" +
 	"\theartbeat\x18\b \x01(\v2\x15.quorumq.v1.HeartbeatH\x00R\theartbeatB\t\n" +
-	"\acommand\"\x84\x02\n" +
+	"\acommand\"\xbe\x02\n" +
 	"\x06Opened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x19\n" +
@@ -4915,7 +4932,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\anode_id\x18\x05 \x01(\x04R\x06nodeId\x122\n" +
 	"\x15heartbeat_interval_ms\x18\x06 \x01(\x03R\x13heartbeatIntervalMs\x12\x1c\n" +
 	"\n" +
-	"sent_at_ms\x18\a \x01(\x03R\bsentAtMs\"d\n" +
+	"sent_at_ms\x18\a \x01(\x03R\bsentAtMs\x128\n" +
+	"\x18allows_second_connection\x18\b \x01(\bR\x16allowsSecondConnection\"d\n" +
 	"\bAssigned\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1e\n" +
 	"\n" +

@@ -145,6 +145,7 @@ type QueueConfig struct {
 	ShowsDeliveryCount   bool                   `protobuf:"varint,13,opt,name=shows_delivery_count,json=showsDeliveryCount,proto3" json:"shows_delivery_count,omitempty"`
 	MessageGroups        bool                   `protobuf:"varint,14,opt,name=message_groups,json=messageGroups,proto3" json:"message_groups,omitempty"`
 	Selector             string                 `protobuf:"bytes,15,opt,name=selector,proto3" json:"selector,omitempty"`
+	AckTimeoutMs         *int64                 `protobuf:"varint,16,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3,oneof" json:"ack_timeout_ms,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -282,6 +283,13 @@ func (x *QueueConfig) GetSelector() string {
 		return x.Selector
 	}
 	return ""
+}
+
+func (x *QueueConfig) GetAckTimeoutMs() int64 {
+	if x != nil && x.AckTimeoutMs != nil {
+		return *x.AckTimeoutMs
+	}
+	return 0
 }
 
 type Death struct {
@@ -564,6 +572,8 @@ type QueueInfo struct {
 	WithheldMessages       *uint64                `protobuf:"varint,16,opt,name=withheld_messages,json=withheldMessages,proto3,oneof" json:"withheld_messages,omitempty"`
 	BlockingTransactionId  *string                `protobuf:"bytes,17,opt,name=blocking_transaction_id,json=blockingTransactionId,proto3,oneof" json:"blocking_transaction_id,omitempty"`
 	MemberQueues           []string               `protobuf:"bytes,18,rep,name=member_queues,json=memberQueues,proto3" json:"member_queues,omitempty"`
+	PolicyName             string                 `protobuf:"bytes,19,opt,name=policy_name,json=policyName,proto3" json:"policy_name,omitempty"`
+	OperatorPolicyName     string                 `protobuf:"bytes,20,opt,name=operator_policy_name,json=operatorPolicyName,proto3" json:"operator_policy_name,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -722,6 +732,20 @@ func (x *QueueInfo) GetMemberQueues() []string {
 		return x.MemberQueues
 	}
 	return nil
+}
+
+func (x *QueueInfo) GetPolicyName() string {
+	if x != nil {
+		return x.PolicyName
+	}
+	return ""
+}
+
+func (x *QueueInfo) GetOperatorPolicyName() string {
+	if x != nil {
+		return x.OperatorPolicyName
+	}
+	return ""
 }
 
 type QueueActivity struct {
@@ -1457,7 +1481,7 @@ var File_quorumq_v1_queues_proto protoreflect.FileDescriptor
 const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorumq/v1/queues.proto\x12\n" +
-	"quorumq.v1\"\xbd\x06\n" +
+	"quorumq.v1\"\xfb\x06\n" +
 	"\vQueueConfig\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\bR\adurable\x12\x1f\n" +
 	"\vauto_delete\x18\x02 \x01(\bR\n" +
@@ -1476,7 +1500,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x16single_active_consumer\x18\f \x01(\bR\x14singleActiveConsumer\x120\n" +
 	"\x14shows_delivery_count\x18\r \x01(\bR\x12showsDeliveryCount\x12%\n" +
 	"\x0emessage_groups\x18\x0e \x01(\bR\rmessageGroups\x12\x1a\n" +
-	"\bselector\x18\x0f \x01(\tR\bselectorB\x11\n" +
+	"\bselector\x18\x0f \x01(\tR\bselector\x12)\n" +
+	"\x0eack_timeout_ms\x18\x10 \x01(\x03H\bR\fackTimeoutMs\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\x11\n" +
 	"\x0f_idle_expiry_msB\x0f\n" +
 	"\r_priority_maxB\r\n" +
@@ -1484,7 +1509,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x11_length_bytes_maxB\x17\n" +
 	"\x15_dead_letter_exchangeB\x1a\n" +
 	"\x18_dead_letter_routing_keyB\x11\n" +
-	"\x0f_delivery_limit\"\x84\x02\n" +
+	"\x0f_delivery_limitB\x11\n" +
+	"\x0f_ack_timeout_ms\"\x84\x02\n" +
 	"\x05Death\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12/\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x17.quorumq.v1.DeathReasonR\x06reason\x12\x14\n" +
@@ -1509,7 +1535,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\x95\b\n" +
+	"routingKey\"\xe8\b\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1530,7 +1556,10 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x11withheld_messages\x18\x10 \x01(\x04H\n" +
 	"R\x10withheldMessages\x88\x01\x01\x12;\n" +
 	"\x17blocking_transaction_id\x18\x11 \x01(\tH\vR\x15blockingTransactionId\x88\x01\x01\x12#\n" +
-	"\rmember_queues\x18\x12 \x03(\tR\fmemberQueuesB\x11\n" +
+	"\rmember_queues\x18\x12 \x03(\tR\fmemberQueues\x12\x1f\n" +
+	"\vpolicy_name\x18\x13 \x01(\tR\n" +
+	"policyName\x120\n" +
+	"\x14operator_policy_name\x18\x14 \x01(\tR\x12operatorPolicyNameB\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +

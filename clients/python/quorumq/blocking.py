@@ -46,6 +46,7 @@ from quorumq.loop_thread import (
     waiting,
 )
 from quorumq.opening import OpenedPartition
+from quorumq.policies import Policies
 from quorumq.producer import Producer
 from quorumq.reader import Reader
 from quorumq.records import (
@@ -187,6 +188,15 @@ class BlockingSchedules(_BlockingService[Schedules]):
     create_schedule = waiting(Schedules.create_schedule)
     list_schedules = waiting(Schedules.list_schedules)
     cancel_schedule = waiting(Schedules.cancel_schedule)
+
+
+class BlockingPolicies(_BlockingService[Policies]):
+    """Offers every call of `Policies`."""
+
+    set_policy = waiting(Policies.set_policy)
+    delete_policy = waiting(Policies.delete_policy)
+    list_policies = waiting(Policies.list_policies)
+    get_effective_settings = waiting(Policies.get_effective_settings)
 
 
 class SentRecord:
@@ -595,6 +605,8 @@ class BlockingClient(Blocking[Client]):
         self.routing._reopen = self._reopen_routing
         self.schedules = BlockingSchedules(there.schedules, thread)
         self.schedules._reopen = self._reopen_schedules
+        self.policies = BlockingPolicies(there.policies, thread)
+        self.policies._reopen = self._reopen_policies
 
     def _reopen_admin(self) -> BlockingAdmin:
         thread = self._own_thread()
@@ -615,6 +627,11 @@ class BlockingClient(Blocking[Client]):
         thread = self._own_thread()
         self._there.schedules.timeout_ms = self.schedules.timeout_ms
         return BlockingSchedules(self._there.schedules, thread)
+
+    def _reopen_policies(self) -> BlockingPolicies:
+        thread = self._own_thread()
+        self._there.policies.timeout_ms = self.policies.timeout_ms
+        return BlockingPolicies(self._there.policies, thread)
 
     def close(self) -> None:
         self.__exit__(None, None, None)

@@ -26,6 +26,7 @@ from quorumq.consumer import WINDOW_BYTES, Consumer
 from quorumq.errors import QuorumqError, TlsMismatch, Unauthenticated, Unavailable
 from quorumq.forking import inherited_error, open_channel
 from quorumq.offsets import Start
+from quorumq.policies import Policies
 from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, EXIT_FLUSH_TIMEOUT_S, Producer
 from quorumq.pulling import Outcome, PulledRecord, pull, settle
 from quorumq.reader import MAX_MESSAGE_BYTES, Reader
@@ -61,6 +62,7 @@ class Client:
         self.security = Security(connection)
         self.routing = Routing(connection)
         self.schedules = Schedules(connection)
+        self.policies = Policies(connection)
         self._producers: list[Producer] = []
         self._readers: list[Reader] = []
         self._consumers: list[Consumer] = []

@@ -3,6 +3,7 @@
 export * from "./gen/quorumq/v1/admin_pb.js";
 export * from "./gen/quorumq/v1/errors_pb.js";
 export * from "./gen/quorumq/v1/messaging_pb.js";
+export * from "./gen/quorumq/v1/policies_pb.js";
 export * from "./gen/quorumq/v1/queues_pb.js";
 export * from "./gen/quorumq/v1/records_pb.js";
 export * from "./gen/quorumq/v1/routing_pb.js";

@@ -1,0 +1,123 @@
+"""Policies, which give settings to resources by name. policies.proto describes the results."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Literal, cast
+
+from quorumq import methods
+from quorumq.admin import ServiceCalls
+from quorumq.arguments import Duration, config_message, methods_name_arguments, milliseconds
+from quorumq.routing import OVERFLOWS
+from quorumq.v1 import policies_pb2 as pb
+
+PolicyTarget = Literal["all", "queues", "topics", "exchanges", "classic-queues", "quorum-queues"]
+
+POLICY_TARGETS = {
+    "all": pb.POLICY_TARGET_ALL,
+    "queues": pb.POLICY_TARGET_QUEUES,
+    "topics": pb.POLICY_TARGET_TOPICS,
+    "exchanges": pb.POLICY_TARGET_EXCHANGES,
+    "classic-queues": pb.POLICY_TARGET_CLASSIC_QUEUES,
+    "quorum-queues": pb.POLICY_TARGET_QUORUM_QUEUES,
+}
+
+
+@methods_name_arguments
+class Policies(ServiceCalls):
+    """Available as `Client.policies`."""
+
+    async def set_policy(
+        self,
+        /,
+        name: str,
+        pattern: str,
+        *,
+        namespace: str = "default",
+        apply_to: PolicyTarget = "all",
+        priority: int = 0,
+        is_operator: bool = False,
+        ignored_keys_json: str = "",
+        validate_only: bool = False,
+        allow_data_loss: bool = False,
+        **settings: int | timedelta | str | None,
+    ) -> pb.SetPolicyResponse:
+        """Creates or replaces a policy for the names in which the regular expression occurs.
+
+        `settings` are fields of PolicySettings, as in `length_max=10, overflow="reject-publish"`.
+        A change that would delete data raises FailedPrecondition unless `allow_data_loss` is set.
+        With `validate_only`, nothing changes, and the result's `impact` says what would.
+        """
+        if apply_to not in POLICY_TARGETS:
+            raise ValueError(f"apply_to is one of {', '.join(POLICY_TARGETS)}, not {apply_to!r}")
+        if isinstance(overflow := settings.get("overflow"), str):
+            if overflow not in OVERFLOWS:
+                raise ValueError(f"overflow is one of {', '.join(OVERFLOWS)}, not {overflow!r}")
+            settings["overflow"] = OVERFLOWS[overflow]
+        if "retry_delay_ms_max" in settings:  # Its name does not end like that of a duration.
+            longest = cast("Duration", settings["retry_delay_ms_max"])
+            settings["retry_delay_ms_max"] = milliseconds("retry_delay_ms_max", longest)
+        policy = pb.Policy(
+            namespace=namespace,
+            name=name,
+            pattern=pattern,
+            target=POLICY_TARGETS[apply_to],
+            priority=priority,
+            is_operator=is_operator,
+            settings=config_message(pb.PolicySettings, settings),
+            ignored_keys_json=ignored_keys_json,
+        )
+        request = pb.SetPolicyRequest(
+            policy=policy, validate_only=validate_only, allow_data_loss=allow_data_loss
+        )
+        return await self._call(methods.SET_POLICY, request)
+
+    async def delete_policy(
+        self,
+        name: str,
+        *,
+        namespace: str = "default",
+        is_operator: bool = False,
+        validate_only: bool = False,
+        allow_data_loss: bool = False,
+    ) -> pb.DeletePolicyResponse:
+        """Deletes a policy. What applies in its place can delete data, as in `set_policy`."""
+        request = pb.DeletePolicyRequest(
+            namespace=namespace,
+            name=name,
+            is_operator=is_operator,
+            validate_only=validate_only,
+            allow_data_loss=allow_data_loss,
+        )
+        return await self._call(methods.DELETE_POLICY, request)
+
+    async def list_policies(self, *, namespace: str | None = None) -> list[pb.Policy]:
+        """Returns the policies and operator policies of one namespace or of all."""
+        request = pb.ListPoliciesRequest(namespace=namespace, all_namespaces=namespace is None)
+        pages = self._pages(methods.LIST_POLICIES, request)
+        return [policy async for page in pages for policy in page.policies]
+
+    async def get_effective_settings(
+        self,
+        *,
+        queue: str | None = None,
+        topic: str | None = None,
+        subscription: str = "",
+        exchange: str | None = None,
+        namespace: str = "",
+    ) -> pb.GetEffectiveSettingsResponse:
+        """Returns the values that apply to a resource, and where each comes from.
+
+        `subscription` names a queue subscription of `topic`. The namespace is by default that of
+        the topic. Raises NotFound.
+        """
+        if [queue, topic, exchange].count(None) != 2:
+            raise ValueError("give exactly one of queue, topic and exchange")
+        request = pb.GetEffectiveSettingsRequest(
+            namespace=namespace,
+            queue=queue,
+            topic=topic,
+            subscription=subscription,
+            exchange=exchange,
+        )
+        return await self._call(methods.GET_EFFECTIVE_SETTINGS, request)
