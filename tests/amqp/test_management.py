@@ -69,7 +69,14 @@ async def test_bad_requests_are_refused_with_the_cause(api, name) -> None:
         ("GET", "queues?page=1&page_size=501", None, 400, "page_size"),
         ("GET", "queues?page=1&use_regex=true&name=(", None, 400, "not a regular expression"),
         ("GET", "shovels", None, 404, "does not serve GET '/api/shovels'"),
-        ("PUT", f"policies/{name}/p", {}, 405, "no policies that match by pattern"),
+        ("PUT", f"policies/{name}/p", {"pattern": "", "definition": {}}, 400, "no policy provided"),
+        ("PUT", f"policies/{name}/p", {"definition": {"expires": 1}}, 400, "has no pattern"),
+        ("PUT", f"policies/{name}/p", rules({"expires": 0}), 400, "0 is not a valid expires"),
+        ("PUT", f"policies/{name}/p", rules({"expirse": 1}), 400, "not recognised"),
+        ("PUT", f"policies/{name}/p", rules({"expires": 1}, "("), 400, "not a regular expression"),
+        ("PUT", f"policies/{name}/p", rules({"expires": 1}, "\ud800"), 400, "surrogate"),
+        ("PUT", f"operator-policies/{name}/p", rules({"alternate-exchange": "x"}), 400, "operator"),
+        ("DELETE", f"policies/{name}/p", None, 404, "no policy 'p'"),
         ("POST", "definitions", {"queues": [{}]}, 400, "queues[0] has no name"),
     ):
         found = await api.refusal(method, path, body)
@@ -91,6 +98,38 @@ async def test_web_pages_cannot_use_the_api(api, name) -> None:
     assert await api.get(f"queues/{name}") == []
 
 
+def rules(definition, pattern=""):
+    return {"pattern": pattern, "definition": definition}
+
+
+async def test_policies_are_stored_as_given_and_shown_on_their_resources(api, name) -> None:
+    given = rules({"max-length": 9, "ha-mode": "all", "alternate-exchange": "rest"}, "^a")
+    path, operator = f"policies/{name}/p", f"operator-policies/{name}/p"
+    assert [await api.status("PUT", path, given) for _ in range(2)] == [201, 204]
+    assert await api.status("PUT", operator, rules({"max-length": 20, "expires": 10**7})) == 201
+    shown = given | {"vhost": name, "name": "p", "apply-to": "all", "priority": 0}
+    assert await api.get(f"policies/{name}") == [await api.get(path)] == [shown]
+    assert shown in await api.get("policies")
+    assert len(await api.get(f"operator-policies/{name}")) == 1
+
+    await api.send("PUT", f"exchanges/{name}/a", {"type": "direct"})
+    await api.send("PUT", f"queues/{name}/a", {})
+    for kind in ("exchanges", "queues"):
+        item = await api.get(f"{kind}/{name}/a")
+        assert (item["policy"], item["operator_policy"]) == ("p", "p")
+        assert item["effective_policy_definition"] == given["definition"] | {"expires": 10**7}
+    assert [await api.status("DELETE", one) for one in (path, path, operator)] == [204, 404, 204]
+    assert (await api.get(f"queues/{name}"))[0]["policy"] is None
+
+
+async def test_the_own_policy_of_a_queue_survives_an_export(api, name) -> None:
+    own = {"name": "queue.q.1", **rules({"max-length": 3}, r"^q\.1$"), "apply-to": "queues"}
+    given = {"queues": [{"name": "q.1"}], "policies": [own]}
+    assert await api.status("POST", f"definitions/{name}", given) == 204
+    assert (await api.get(f"definitions/{name}"))["policies"] == [own | {"priority": 0}]
+    assert await api.status("DELETE", f"policies/{name}/queue.q.1") == 400
+
+
 async def test_exported_definitions_recreate_the_topology(api, name) -> None:
     ends = {"source": "x", "destination": "q.(1)", "destination_type": "queue"}
     given = {
@@ -109,10 +148,12 @@ async def test_exported_definitions_recreate_the_topology(api, name) -> None:
     queue = await api.get(f"queues/{name}/q.(1)")
     assert queue["effective_policy_definition"] == {"message-ttl": 5}
     policy = await api.get(f"policies/{name}/{segment(queue['policy'])}")
-    assert policy["pattern"] == r"^q\.\(1\)$"
+    assert policy["pattern"] == r"^(?!amq\.)"
+    await api.send("PUT", f"operator-policies/{name}/cap", rules({"max-length": 9}))
 
     exported = await api.get(f"definitions/{name}")
-    assert [len(exported[section]) for section in given] == [1, 1, 1, 2]
+    assert [len(exported[section]) for section in given] == [1, 1, 1, 1]
+    assert exported["parameters"][0]["value"]["definition"] == {"max-length": 9}
     assert await api.status("POST", f"definitions/{name}2", exported) == 204
     assert await api.get(f"definitions/{name}2") == exported | {"original_vhost_name": f"{name}2"}
     assert {"name": name} in (await api.get("definitions"))["vhosts"]

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import BinaryIO
 
 import click
 
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.session import current_output, run
+from node.cli.framework.output import shown
+from node.cli.framework.session import confirm, current_output, run, yes_option
 from node.cli.resources.import_report import print_report
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import (
@@ -39,12 +41,14 @@ def command() -> None:
     is_flag=True,
     help="Also create the users with their password hashes, and grant their permissions.",
 )
-def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool) -> None:
-    """Create the exchanges, queues and bindings of a RabbitMQ definitions file.
+@yes_option
+def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool, yes: bool) -> None:
+    """Create the policies, exchanges, queues and bindings of a RabbitMQ definitions file.
 
     FILE comes from `rabbitmqctl export_definitions` or the management UI; - is standard input.
-    Messages are not copied and nothing is deleted, so the command can be repeated. It lists what it
-    cannot carry over, and then exits with code 4.
+    Messages are not copied, and the command can be repeated. It asks before a policy deletes
+    existing data; without a terminal or --yes, it leaves that policy out. It lists what it cannot
+    carry over, and then exits with code 4.
     """
     if vhost == "":
         raise click.BadParameter("the name is empty", param_hint="--vhost")
@@ -54,11 +58,12 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool)
         plan = ImportPlan(definitions, report, with_users=with_users)
     except InvalidDefinitions as error:
         raise failures.bad_input(str(error)) from error
+    allowed = yes if dry_run else _allows_data_loss(plan, yes=yes)
+    importer = partial(
+        TopologyImporter, plan=plan, report=report, is_dry_run=dry_run, allow_data_loss=allowed
+    )
     try:
-        run(
-            lambda client: TopologyImporter(client, plan, report, is_dry_run=dry_run).run(),
-            changes=not dry_run,
-        )
+        run(lambda client: importer(client).run(), changes=not dry_run)
     except failures.CommandFailed as failure:
         if report.has_changes and not dry_run:
             failure.message += "; a part was imported, and repeating the command completes it"
@@ -71,3 +76,19 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool)
         verb = "cannot be" if dry_run else "was not" if report.missing == 1 else "were not"
         things = "1 item" if report.missing == 1 else f"{report.missing:,} items"
         raise failures.CommandFailed("INCOMPLETE", f"{things} {verb} carried over")
+
+
+def _allows_data_loss(plan: ImportPlan, *, yes: bool) -> bool:
+    """Says what the policies would delete, and asks. Raises click.Abort."""
+    if not (plan.policies or plan.own_policies) or not (yes or sys.stdin.isatty()):
+        return False
+    trial = ImportReport()
+    importer = partial(
+        TopologyImporter, plan=plan, report=trial, is_dry_run=True, allow_data_loss=True
+    )
+    run(lambda client: importer(client).run())
+    for item, loss in trial.losses:
+        failures.warn(f"{item.kind} {shown(item.name)} in {shown(item.vhost)} {loss}")
+    if trial.losses:
+        confirm(yes, "deleting data", "Import the definitions and delete this data?")
+    return yes or bool(trial.losses)

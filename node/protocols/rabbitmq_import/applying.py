@@ -1,4 +1,4 @@
-"""Creates what a plan has and the cluster lacks. Only a policy's settings are ever replaced."""
+"""Creates what a plan has and the cluster lacks. Only policies are ever replaced."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, Protocol, TypeVar
 
 from node.base.rpc.errors import RequestRefused
@@ -14,22 +15,29 @@ from node.base.work.runners import WorkPace
 from node.base.work.steps import slices
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.plan import (
-    EDIT_ADVICE,
     ImportPlan,
     PlannedBinding,
     PlannedExchange,
     PlannedQueue,
     PlannedUser,
 )
-from node.protocols.rabbitmq_import.report import ImportItem, ImportReport, ItemOutcome
+from node.protocols.rabbitmq_import.report import (
+    EDIT_ADVICE,
+    ImportItem,
+    ImportReport,
+    ItemOutcome,
+)
+from node.protocols.rabbitmq_import.storing_policies import PolicyImporter
+from node.store.metadata.policies.precedence import values_of
 from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX
 from node.store.metadata.topics.model import TOPICS_MAX
 from node.store.metadata.topics.queue_settings import refuse_other_config
 from quorumq import errors
 from quorumq.admin import Admin
+from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.security import Security
-from quorumq.v1.queues_pb2 import QueueInfo
+from quorumq.v1.queues_pb2 import QueueConfig, QueueInfo
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
 
@@ -46,6 +54,7 @@ _ADVICE: dict[type[errors.QuorumqError], str] = {
     errors.FailedPrecondition: "Import again when this has changed.",
 }
 _REFUSALS = tuple(_ADVICE)
+_DELETING_FIELDS = ("message_ttl_ms", "idle_expiry_ms", "length_max", "length_bytes_max")
 
 T = TypeVar("T")
 _ByName = dict[tuple[str, str], T]  # by namespace and name
@@ -56,21 +65,35 @@ class BrokerClient(Protocol):
     """Describes the part of `quorumq.Client` that an import uses."""
 
     admin: Admin
+    policies: Policies
     routing: Routing
     security: Security
 
 
 class TopologyImporter:
-    """A dry run compares the plan with the cluster in the same way, but leaves out the changes."""
+    """A dry run compares the plan with the cluster in the same way, but leaves out the changes.
+
+    Without `allow_data_loss`, a policy that would delete existing data is left out.
+    """
 
     def __init__(
-        self, client: BrokerClient, plan: ImportPlan, report: ImportReport, *, is_dry_run: bool
+        self,
+        client: BrokerClient,
+        plan: ImportPlan,
+        report: ImportReport,
+        *,
+        is_dry_run: bool,
+        allow_data_loss: bool = False,
     ) -> None:
         self._client = client
         self._routing = client.routing
         self._plan = plan
         self._report = report
         self._is_dry_run = is_dry_run
+        self._allow_data_loss = allow_data_loss
+        self._policies = PolicyImporter(
+            client.policies, plan, report, is_dry_run=is_dry_run, allow_data_loss=allow_data_loss
+        )
         self._usable: set[tuple[str, str, str]] = set()  # kind, namespace and name
         self._topics_left = TOPICS_MAX
 
@@ -83,6 +106,7 @@ class TopologyImporter:
         self._usable.update(("queue", *key) for key in queues)
         for namespace in self._report.namespaces.values():
             self._usable.update(("exchange", namespace, name) for name in PREDECLARED)
+        await self._policies.store()  # A policy may choose the replicas of a new queue.
         await for_each(self._plan.exchanges, partial(self._exchange, exchanges), _CALLS_MAX)
         await for_each(self._plan.queues, partial(self._queue, queues), _CALLS_MAX)
         await self._bindings()
@@ -108,7 +132,7 @@ class TopologyImporter:
         self._report.skip(item, f"It exists with a different {field}.", _CONFLICT_ADVICE)
 
     async def _exchange(self, existing: _ByName[ExchangeConfig], planned: PlannedExchange) -> None:
-        item, namespace, config = planned
+        item, namespace, config = await self._policies.with_folded_exchange(planned)
         current = existing.get((namespace, item.name))
         wanted = _settings(config)
         if current is not None:
@@ -127,7 +151,7 @@ class TopologyImporter:
             self._usable.add(("exchange", namespace, item.name))
 
     async def _queue(self, existing: _ByName[QueueInfo], planned: PlannedQueue) -> None:
-        item, namespace, config, policy = planned
+        item, namespace, config, policy = await self._policies.with_folded_queue(planned)
         current = existing.get((namespace, item.name))
         if current is not None:
             try:
@@ -139,6 +163,8 @@ class TopologyImporter:
                 return
             if policy is None or policy == current.policy:
                 self._report.count("queue", "unchanged")
+                return
+            if not await self._may_replace_policy(item, current, policy):
                 return
         elif self._topics_left <= 0:
             problem = f"Each queue needs a topic, and a cluster has at most {TOPICS_MAX:,}."
@@ -156,6 +182,24 @@ class TopologyImporter:
             self._usable.add(("queue", namespace, item.name))
         else:
             self._topics_left += current is None
+
+    async def _may_replace_policy(
+        self, item: ImportItem, current: QueueInfo, policy: QueueConfig
+    ) -> bool:
+        """Only stored policies have an estimate, so any lower limit counts as a risk."""
+        old, new = (values_of(one, _DELETING_FIELDS) for one in (current.policy, policy))
+        if all(value >= old.get(name, inf) for name, value in new.items()):
+            return True
+        try:
+            queue = await self._routing.get_queue(item.name, namespace=current.namespace)
+        except _REFUSALS as error:
+            self._refused(item, error)
+            return False
+        if not (held := queue.ready_messages + queue.delayed_messages):
+            return True
+        loss = f"gets lower limits, which may delete some of its {held:,} messages"
+        self._report.deletes(item, loss, self._allow_data_loss)
+        return self._allow_data_loss
 
     async def _bindings(self) -> None:
         pace = WorkPace()  # A node imports definitions too, and must keep serving.

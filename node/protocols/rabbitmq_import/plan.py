@@ -21,19 +21,21 @@ from node.protocols.rabbitmq_import.definitions import (
 from node.protocols.rabbitmq_import.passwords import password_hash_of
 from node.protocols.rabbitmq_import.policies import (
     FORWARDING_ADVICE,
-    STORAGE_KEYS,
     PatternCompiler,
-    PolicySet,
+    PlannedPolicy,
+    by_precedence,
     compile_here,
+    planned_policy,
+    policies_in,
 )
-from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
+from node.protocols.rabbitmq_import.policy_json import STORAGE_KEYS, own_policy_identity
+from node.protocols.rabbitmq_import.report import EDIT_ADVICE, ImportItem, ImportReport
 from quorumq.security import AclAction
+from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig
 
-EDIT_ADVICE = "Correct it in the file and import again."
-
-_HARMLESS_ARGUMENTS = ("x-queue-type", *(f"x-{key}" for key in STORAGE_KEYS))
+_HARMLESS_ARGUMENTS = {f"x-{key}" for key in ("queue-type", "target-group-size", *STORAGE_KEYS)}
 _QUOTA_ADVICE = "`quorumq quota set` limits a principal's connections and a namespace's partitions."
 
 
@@ -47,7 +49,7 @@ class PlannedQueue(NamedTuple):
     item: ImportItem
     namespace: str
     config: QueueConfig
-    policy: QueueConfig | None
+    policy: QueueConfig | None = None  # It holds the values of folded policies.
 
 
 class PlannedBinding(NamedTuple):
@@ -77,6 +79,9 @@ class ImportPlan:
         with_users: bool,
         compiler: PatternCompiler = compile_here,
     ) -> None:
+        self.policies: list[PlannedPolicy] = []
+        # An export of quorumq shows the own policy of a queue or exchange as a policy.
+        self.own_policies: dict[ImportItem, Policy] = {}
         self.exchanges: list[PlannedExchange] = []
         self.queues: list[PlannedQueue] = []
         self.bindings: list[PlannedBinding] = []
@@ -86,7 +91,6 @@ class ImportPlan:
         self.defined: set[ImportItem] = set()
         self._of_rabbitmq: set[ImportItem] = set()
         self._report = report
-        self._policies = PolicySet(report, compiler)
         for vhost in file.items("vhosts"):
             self._namespace(vhost)
         self._read_settings(file)
@@ -96,7 +100,7 @@ class ImportPlan:
             self._add_queue(definition)
         for definition in file.items("bindings"):
             self._add_binding(definition)
-        self._check_predeclared()
+        self._add_policies(file, compiler)
         if with_users:
             self._add_users(file)
         elif count := len(list(file.items("users"))):
@@ -125,19 +129,15 @@ class ImportPlan:
         if file.is_vhost_assumed:
             problem = "The file does not name its virtual host, so / was assumed."
             report.note(ImportItem("virtual host", "", "/"), problem, "--vhost names another.")
-        for policy in file.items("policies"):
-            self._policies.add(_item("policy", policy), policy)
         for parameter in file.items("parameters"):
             # Its value is never shown, because it may contain a password.
             component = parameter.get("component", str)
             item = _item(component.replace("_", " "), parameter)
-            if component == "operator_policy":
-                self._policies.add(item, parameter.inner("value"))
-            elif component == "vhost-limits":
+            if component == "vhost-limits":
                 report.note(item, "Limits are not imported.", _QUOTA_ADVICE)
             elif component == "shovel" or component.startswith("federation"):
                 report.lacks(item, "Shovels and federation are not supported.", FORWARDING_ADVICE)
-            else:
+            elif component != "operator_policy":
                 report.lacks(item, "This parameter has no equivalent.", "Check what uses it.")
         for parameter in file.items("global_parameters"):
             name = parameter.get("name", str)
@@ -170,7 +170,6 @@ class ImportPlan:
             advice = f"Use one of {', '.join(amqp.DECLARABLE_TYPES)}."
             self._report.skip(item, f"The exchange type {kind} is not supported.", advice)
             return
-        by_policy = self._policies.alternate_exchange(item)
         try:
             config = amqp.exchange_config(
                 kind,
@@ -179,9 +178,6 @@ class ImportPlan:
                 auto_delete=definition.get("auto_delete", bool, False),
                 internal=definition.get("internal", bool, False),
             )
-            if by_policy is not None:
-                alternate = amqp.alternate_exchange({amqp.ALTERNATE_EXCHANGE: by_policy})
-                config.default_alternate_exchange = alternate or ""
         except amqp.InvalidArgument as error:
             self._report.skip(item, _invalid(error), EDIT_ADVICE)
             return
@@ -199,23 +195,17 @@ class ImportPlan:
             advice = "Create a topic, and read it with a quorumq or Kafka client."
             self._report.skip(item, f"Queues of type {kind} are not supported.", advice)
             return
-        overrides = self._policies.queue_arguments(item, kind, arguments)
-        if "x-dead-letter-routing-key" in overrides:
-            overrides.setdefault("x-dead-letter-exchange", arguments.get("x-dead-letter-exchange"))
         try:
             config = amqp.queue_config(
                 arguments | {"x-queue-type": kind},
                 durable=definition.get("durable", bool, True),
                 auto_delete=definition.get("auto_delete", bool, False),
             )
-            policy = amqp.queue_config(overrides)
         except amqp.InvalidArgument as error:
             self._report.skip(item, _invalid(error), EDIT_ADVICE)
             return
         self._note_ignored(item, arguments.keys() - {*amqp.QUEUE_ARGUMENTS, *_HARMLESS_ARGUMENTS})
-        self.queues.append(
-            PlannedQueue(item, namespace, config, policy if policy.ByteSize() else None)
-        )
+        self.queues.append(PlannedQueue(item, namespace, config))
 
     def _note_ignored(self, item: ImportItem, names: Iterable[str]) -> None:
         for name in sorted(names):
@@ -252,16 +242,20 @@ class ImportPlan:
         )
         self.bindings.append(PlannedBinding(item, binding))
 
-    def _check_predeclared(self) -> None:
-        for item in (
-            ImportItem("exchange", v, n) for v in self._report.namespaces for n in PREDECLARED
-        ):
-            if self._policies.alternate_exchange(item) is not None:
-                self._report.lacks(
-                    item,
-                    "A policy gives it an alternate exchange, which a predeclared one cannot have.",
-                    "If applications publish to it, move them to an exchange of their own.",
-                )
+    def _add_policies(self, file: DefinitionsFile, compiler: PatternCompiler) -> None:
+        policies = {}
+        for item, given in policies_in(file):
+            namespace = self._namespace(given)
+            if (planned := planned_policy(item, given, namespace, self._report, compiler)) is None:
+                continue
+            kind, _, name = item.name.partition(".")
+            owner, policy = ImportItem(kind, item.vhost, name), planned.policy
+            is_own = (item.name, policy.pattern) == own_policy_identity(kind, name)
+            if is_own and owner in self.defined and not policy.is_operator:
+                self.own_policies[owner] = policy
+            else:
+                policies[item] = planned  # As in RabbitMQ, the last one of a name applies.
+        self.policies = by_precedence(policies.values())
 
     def _add_users(self, file: DefinitionsFile) -> None:
         report = self._report
@@ -299,4 +293,4 @@ def _item(kind: str, definition: Definition) -> ImportItem:
 
 
 def _invalid(error: amqp.InvalidArgument) -> str:
-    return f"The value of {error.name}, given directly or by a policy, is refused: {error.why}."
+    return f"The value of {error.name} is refused: {error.why}."

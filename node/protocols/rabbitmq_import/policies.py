@@ -1,45 +1,40 @@
-"""Works out which settings RabbitMQ policies and operator policies give to a queue or exchange."""
+"""Plans the policies and operator policies of a definitions file.
+
+A policy that the cluster cannot store is folded: the matching queues and exchanges of the file get
+its values as settings of their own.
+"""
 
 from __future__ import annotations
 
 import re
 import warnings
-from collections import defaultdict
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
-from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE
-from node.protocols.rabbitmq_import.definitions import (
-    PREDECLARED,
-    Definition,
-    DefinitionsFile,
-    InvalidDefinitions,
-)
-from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
-
-# Of two values of a limit, the lower one applies.
-_LIMITS = ("message-ttl", "expires", "max-length", "max-length-bytes", "delivery-limit")
-_QUEUE_KEYS = (*_LIMITS, "overflow", "dead-letter-exchange", "dead-letter-routing-key")
-# These choose how RabbitMQ stores and replicates a queue. With `x-` they are also arguments.
-STORAGE_KEYS = (
-    *("ha-mode", "ha-params", "ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown"),
-    *("ha-promote-on-failure", "queue-mode", "queue-version", "queue-master-locator"),
-    *("queue-leader-locator", "max-in-memory-length", "max-in-memory-bytes", "target-group-size"),
-    *("quorum-initial-group-size", "quorum-target-group-size", "dead-letter-strategy"),
-)
-_FEDERATION_KEYS = ("federation-upstream", "federation-upstream-set")
-_TARGETS = {
-    "exchange": ("all", "exchanges"),
-    "classic": ("all", "queues", "classic_queues"),
-    "quorum": ("all", "queues", "quorum_queues"),
-}
+from node.base.rpc.errors import RequestRefused
+from node.protocols.rabbitmq_import.definitions import PREDECLARED, Definition, DefinitionsFile
+from node.protocols.rabbitmq_import.policy_json import EFFECTIVE_KEYS, STORAGE_KEYS, policy_of
+from node.protocols.rabbitmq_import.report import EDIT_ADVICE, ImportItem, ImportReport
+from node.store.metadata.policies.checks import check_policy
+from node.store.metadata.policies.matching import Matched
+from node.store.metadata.policies.patterns import compile_pattern
+from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, values_of, with_source
+from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.queues_pb2 import QueueConfig
 
 FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to the other."
 
-
 # This returns a test for the names in which a pattern occurs. It raises ValueError.
 PatternCompiler = Callable[[str], Callable[[str], object]]
+
+_FOLDED_FIELDS = [name for name in QUEUE_FIELDS if name in QueueConfig.DESCRIPTOR.fields_by_name]
+
+
+class PlannedPolicy(NamedTuple):
+    item: ImportItem
+    policy: pb.Policy
+    matches: Callable[[str], object]
+    pattern_fault: str  # Why no stored policy can have the pattern, if that is so.
 
 
 def compile_here(pattern: str) -> Callable[[str], object]:
@@ -51,115 +46,82 @@ def compile_here(pattern: str) -> Callable[[str], object]:
         raise ValueError(str(error)) from error
 
 
-def policy_patterns(file: DefinitionsFile) -> tuple[list[str], set[str]]:
-    """Returns the patterns that a plan compiles, and the names that it tests with them."""
-    policies = [*file.items("policies")]
-    for parameter in file.items("parameters"):
-        if parameter.get("component", str) == "operator_policy":
-            policies.append(parameter.inner("value"))
+def policies_in(file: DefinitionsFile) -> Iterator[tuple[ImportItem, Definition]]:
+    for policy in file.items("policies"):
+        yield ImportItem("policy", policy.vhost, policy.get("name", str)), policy
+    for one in file.items("parameters"):
+        if one.get("component", str) == "operator_policy":
+            yield ImportItem("operator policy", one.vhost, one.get("name", str)), one.inner("value")
+
+
+def unbounded_patterns(file: DefinitionsFile) -> tuple[list[str], set[str]]:
+    """Returns the patterns for which a plan needs a PatternCompiler, and the names to test."""
+    patterns = {policy.get("pattern", str) for _, policy in policies_in(file)}
     names = {one.get("name", str) for kind in ("queues", "exchanges") for one in file.items(kind)}
-    return sorted({policy.get("pattern", str) for policy in policies}), {*names, *PREDECLARED}
+    return sorted(filter(_pattern_fault, patterns)), {*names, *PREDECLARED}
 
 
-@dataclass(frozen=True, slots=True)
-class RabbitPolicy:
-    item: ImportItem
-    matches: Callable[[str], object]
-    apply_to: str
-    priority: int
-    settings: Mapping[str, Any]
+def planned_policy(
+    item: ImportItem,
+    given: Definition,
+    namespace: str,
+    report: ImportReport,
+    compiler: PatternCompiler,
+) -> PlannedPolicy | None:
+    """Reports what has no equivalent. Returns None for an invalid policy."""
+    try:
+        policy = policy_of(given, namespace, item.name, is_operator=item.kind != "policy")
+        pattern, policy.pattern = policy.pattern, ""
+        check_policy(policy)
+    except (ValueError, RequestRefused) as error:
+        report.skip(item, f"{error}.", EDIT_ADVICE)
+        return None
+    policy.pattern, fault = pattern, _pattern_fault(pattern)
+    try:
+        matches = compiler(pattern) if fault else compile_pattern(pattern).occurs_in
+    except ValueError:
+        report.skip(item, f"Its pattern {fault}.", "Rewrite it in the file and import again.")
+        return None
+    for key in sorted(given.table("definition").keys() - EFFECTIVE_KEYS):
+        if key in STORAGE_KEYS:
+            report.note(item, f"{key} is ignored: all queues are stored in the same way.")
+        elif key.startswith("federation-upstream"):
+            report.lacks(item, "Federation is not supported.", FORWARDING_ADVICE)
+        else:
+            report.lacks(item, f"{key} has no equivalent.", "Check whether you depend on it.")
+    return PlannedPolicy(item, policy, matches, fault)
 
 
-class PolicySet:
-    def __init__(self, report: ImportReport, compiler: PatternCompiler) -> None:
-        self._report = report
-        self._compiler = compiler
-        self._policies: dict[tuple[str, str], list[RabbitPolicy]] = defaultdict(list)
-
-    def add(self, item: ImportItem, definition: Definition) -> None:
-        """Takes a `policy` or an `operator policy`, and reports keys without an equivalent."""
-        settings = definition.table("definition")
-        try:
-            matches = self._compiler(definition.get("pattern", str))
-        except ValueError as error:
-            problem = f"Its pattern is not a Python regular expression: {error}."
-            self._report.lacks(item, problem, "Rewrite it in the file and import again.")
-            return
-        apply_to = definition.get("apply-to", str, "all")
-        priority = definition.get("priority", int, 0)
-        if apply_to == "streams":
-            return
-        if not any(apply_to in targets for targets in _TARGETS.values()):
-            raise InvalidDefinitions(f"{definition.place}: apply-to cannot be {apply_to!r}")
-        policy = RabbitPolicy(item, matches, apply_to, priority, settings)
-        self._policies[item.kind, item.vhost].append(policy)
-        self._report_keys(item, settings)
-
-    def _report_keys(self, item: ImportItem, settings: Mapping[str, Any]) -> None:
-        report, carried = self._report, (*_QUEUE_KEYS, ALTERNATE_EXCHANGE)
-        for key in sorted(settings):
-            if key in STORAGE_KEYS:
-                report.note(item, f"{key} is ignored: all queues are stored in the same way.")
-            elif key == "consumer-timeout":
-                report.note(item, "consumer-timeout is ignored: acknowledgements never time out.")
-            elif key in _FEDERATION_KEYS:
-                report.lacks(item, "Federation is not supported.", FORWARDING_ADVICE)
-            elif key not in carried:
-                report.lacks(item, f"{key} has no equivalent.", "Check whether you depend on it.")
-        if not settings.keys().isdisjoint(carried):
-            report.note(
-                item,
-                "Policies are applied only to the queues and exchanges in the file.",
-                "Give later ones arguments, or create them with --policy or"
-                " --default-alternate-exchange.",
-            )
-
-    def alternate_exchange(self, exchange: ImportItem) -> Any:
-        return self._settings("policy", exchange, "exchange").get(ALTERNATE_EXCHANGE)
-
-    def queue_arguments(
-        self, queue: ImportItem, queue_type: str, declared: Mapping[str, Any]
-    ) -> dict[str, Any]:
-        """Returns the arguments that policies add to the declared ones or put in their place."""
-        settings = dict(self._settings("policy", queue, queue_type))
-        for key, value in self._settings("operator policy", queue, queue_type).items():
-            settings[key] = _lower(value, settings.get(key)) if key in _LIMITS else value
-        overrides = {}
-        for key in _QUEUE_KEYS:
-            value, argument = settings.get(key), declared.get(f"x-{key}")
-            if value is None:
-                continue
-            if key in _LIMITS:
-                value = _lower(value, argument)
-            elif argument is not None and (key, queue_type) != ("overflow", "quorum"):
-                value = argument
-            if value != argument:
-                overrides[f"x-{key}"] = value
-        # RabbitMQ ignores a routing key for which there is no exchange.
-        if "x-dead-letter-exchange" not in {**declared, **overrides}:
-            overrides.pop("x-dead-letter-routing-key", None)
-        return overrides
-
-    def _settings(self, kind: str, item: ImportItem, target: str) -> Mapping[str, Any]:
-        """Only the matching policy with the highest priority applies."""
-        matching = [
-            policy
-            for policy in self._policies[kind, item.vhost]
-            if policy.apply_to in _TARGETS[target] and policy.matches(item.name)
-        ]
-        matching.sort(key=lambda policy: (-policy.priority, policy.item.name))
-        if len(matching) > 1 and matching[0].priority == matching[1].priority:
-            first, second = (policy.item.name for policy in matching[:2])
-            self._report.note(
-                item,
-                f"The policies {first} and {second} match with equal priority; {first} was chosen.",
-                "If RabbitMQ chose the other, raise its priority in the file.",
-            )
-        return matching[0].settings if matching else {}
+def by_precedence(policies: Iterable[PlannedPolicy]) -> list[PlannedPolicy]:
+    """In this order, a policy never applies to a resource that a later one would take over."""
+    return sorted(
+        policies, key=lambda one: (not one.policy.is_operator, -one.policy.priority, one.item.name)
+    )
 
 
-def _lower(value: Any, other: Any) -> Any:
-    """A negative limit means that there is none."""
-    if not (isinstance(value, int) and isinstance(other, int)):
-        return value
-    return min(value, other) if min(value, other) >= 0 else max(value, other)
+def folded_settings(
+    config: QueueConfig, policy: pb.Policy | None, operator: pb.Policy | None
+) -> QueueConfig | None:
+    """Returns the values that policies add to a queue's declared ones or put in their place."""
+    own = values_of(config, _FOLDED_FIELDS)
+    settings = combine(
+        with_source(own, pb.SETTING_SOURCE_OWN),
+        Matched(policy, operator),
+        _FOLDED_FIELDS,
+        own=own,
+        is_quorum=config.shows_delivery_count,
+    )
+    values = {name: one.value for name, one in settings.items() if one.value != own.get(name)}
+    if "dead_letter_exchange" not in settings:
+        values.pop("dead_letter_routing_key", None)
+    elif "dead_letter_routing_key" in values:
+        values["dead_letter_exchange"] = settings["dead_letter_exchange"].value
+    return QueueConfig(**values) if values else None
+
+
+def _pattern_fault(pattern: str) -> str:
+    try:
+        compile_pattern(pattern)
+    except ValueError as error:
+        return str(error)
+    return ""

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
+from cluster import features
 from node.cli.framework.output import Output
 from node.cli.resources.import_report import print_report
+from node.messaging.policies import service
 from node.protocols.amqp import methods as m
 from node.protocols.rabbitmq_import import applying
 from node.protocols.rabbitmq_import.definitions import DefinitionsFile
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportReport
+from quorumq.v1 import queues_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp.harness import simulate
+from tests.simulation.policies.harness import effective
+from tests.unit.cli.test_rabbitmq_plan import policy
 
 ARGUMENTS = {"x-queue-type": "quorum", "x-message-ttl": 60_000}
 MATCH = {"x-match": "all", "pages": 3, "tags": ["a", 1]}
@@ -50,16 +56,16 @@ def definitions(length_max=2):
     }
 
 
-async def imported(client, capsys, document, *, is_dry_run=False):
+async def imported(client, capsys, document, *, is_dry_run=False, **how):
     """Returns the totals of each outcome, and the problems by name."""
     report = ImportReport()
     file = DefinitionsFile(json.dumps(document).encode(), "/")
     plan = ImportPlan(file, report, with_users=True)
-    await applying.TopologyImporter(client, plan, report, is_dry_run=is_dry_run).run()
+    await applying.TopologyImporter(client, plan, report, is_dry_run=is_dry_run, **how).run()
     capsys.readouterr()
     print_report(report, Output("json"), is_dry_run=is_dry_run)
     shown = json.loads(capsys.readouterr().out)
-    kinds = ("exchanges", "queues", "bindings", "users", "permissions")
+    kinds = ("exchanges", "queues", "bindings", "users", "permissions", "policies")
     totals = sum((Counter(shown[kind]) for kind in kinds), Counter())
     return totals, {f["name"]: f["problem"] for f in shown["findings"] if f["level"] == "missing"}
 
@@ -67,7 +73,7 @@ async def imported(client, capsys, document, *, is_dry_run=False):
 def test_applications_declare_the_imported_topology_unchanged(capsys):
     async def scenario(cluster):
         async with await ClusterBackend(cluster).connect() as client:
-            created = ({"created": 11}, {})
+            created = ({"created": 13}, {})
             assert await imported(client, capsys, definitions(), is_dry_run=True) == created
             assert await client.routing.list_queues() == []
             assert await imported(client, capsys, definitions()) == created
@@ -77,15 +83,16 @@ def test_applications_declare_the_imported_topology_unchanged(capsys):
             await channel.call(m.ExchangeDeclare(exchange="orders", type="topic", durable=True))
             await channel.call(m.QueueBind(queue="rest", exchange="files", arguments=MATCH))
             assert len(await client.routing.list_bindings()) == 4
-            assert await imported(client, capsys, definitions()) == ({"unchanged": 11}, {})
+            assert await imported(client, capsys, definitions()) == ({"unchanged": 13}, {})
 
             for key in ("order.a", "order.b", "order.c", "refund"):
                 channel.publish(key, exchange="orders")
             assert (await channel.count("billing/eu"), await channel.count("rest")) == (2, 1)
 
             totals, _ = await imported(client, capsys, definitions(length_max=5))
-            assert totals == {"updated": 1, "unchanged": 10}
-            assert (await client.routing.get_queue("billing/eu")).policy.length_max == 5
+            assert totals == {"updated": 1, "unchanged": 12}
+            await channel.declare("billing/later")
+            assert (await effective(cluster, queue="billing/later"))["length_max"] == (5, "POLICY")
             (entry,) = await client.security.list_acls("ada")
             assert entry.topic == "default/orders"
 
@@ -105,13 +112,84 @@ def test_a_refused_item_leaves_out_only_what_depends_on_it(capsys):
                 *(binding("amq.direct", "rest", str(number)) for number in range(250)),
             ]
             totals, problems = await imported(client, capsys, document)
-            assert totals == {"created": 257, "unchanged": 1, "not_imported": 5}
+            assert totals == {"created": 259, "unchanged": 1, "not_imported": 5}
             assert "different type" in problems["orders"]
             assert "QUOTA" in problems["billing/eu"]
             assert "was not imported" in problems["orders -> billing/eu (order.*)"]
             assert "neither in the file nor in the cluster" in problems["inner -> rest"]
             assert "x-match" in problems["files -> rest (bad)"]
             assert len(await client.routing.list_bindings()) == 253
+
+    simulate(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("pattern", ["^jobs$", r"^jobs$|(x)\1"], ids=["stored", "folded"])
+def test_a_policy_deletes_existing_messages_only_with_consent(capsys, pattern):
+    async def scenario(cluster):
+        async with await ClusterBackend(cluster).connect() as client:
+            await client.routing.declare_queue("jobs")
+            for _ in range(3):
+                await client.routing.publish("", b"job", routing_key="jobs")
+            document = {
+                "queues": [{"name": "jobs"}],
+                "policies": [policy("short", pattern, max_length=1)],
+            }
+            for is_dry_run in (True, False):
+                _, problems = await imported(client, capsys, document, is_dry_run=is_dry_run)
+                (problem,) = problems.values()
+                assert "deletes 2 messages" in problem or "some of its 3 messages" in problem
+            assert "length_max" not in await effective(cluster, queue="jobs")
+            assert (await imported(client, capsys, document, allow_data_loss=True))[1] == {}
+            assert (await effective(cluster, queue="jobs"))["length_max"][0] == 1
+
+    simulate(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("obstacle", ["version", "limit", "pattern"])
+def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
+    capsys, monkeypatch, obstacle
+):
+    limits = {"x-max-length": 50, "x-message-ttl": 9_000, "x-overflow": "drop-head"}
+    arguments = limits | {"x-dead-letter-exchange": "own"}
+    chosen = policy("chosen", "^job", 2, max_length=100, message_ttl=1_000, consumer_timeout=1)
+    chosen["definition"] |= {"dead-letter-exchange": "other", "dead-letter-routing-key": "key"}
+    chosen["definition"] |= {"overflow": "reject-publish"}
+    cap = policy("cap", "|".join(["."] * 600) if obstacle == "pattern" else "", max_length=70)
+    document = {
+        "queues": [
+            {"name": "job.classic", "arguments": arguments},
+            {"name": "job.plain"},
+            {"name": "job.quorum", "type": "quorum", "arguments": arguments},
+            {"name": "other"},
+        ],
+        "exchanges": [{"name": "in", "type": "direct"}],
+        "policies": [
+            policy("low", ".*", 1, expires=5_000, dead_letter_routing_key="unused"),
+            chosen,
+            policy("rest", "^in$", 5, alternate_exchange="rest"),
+            policy("elsewhere", ".*", 9, "streams", max_age="1D"),
+        ],
+        "parameters": [{"component": "operator_policy", "name": "cap", "value": cap}],
+    }
+    if obstacle == "version":
+        monkeypatch.setattr(service, "features", SimpleNamespace(POLICIES=features.POLICIES + 50))
+    elif obstacle == "limit":
+        monkeypatch.setattr(service, "NAMESPACE_POLICIES_MAX", 0)
+
+    async def scenario(cluster):
+        async with await ClusterBackend(cluster).connect() as client:
+            totals = {"created": 5, "not_imported": 5}
+            assert await imported(client, capsys, document) == (totals, {})
+            common = {"message_ttl_ms": 1_000, "dead_letter_routing_key": "key"}
+            reject = {**common, "overflow": pb.QUEUE_OVERFLOW_REJECT_PUBLISH}
+            assert [queue.policy for queue in await client.routing.list_queues()] == [
+                pb.QueueConfig(**common, dead_letter_exchange="own"),
+                pb.QueueConfig(**reject, dead_letter_exchange="other", length_max=70),
+                pb.QueueConfig(**reject, dead_letter_exchange="own"),
+                pb.QueueConfig(idle_expiry_ms=5_000, length_max=70),
+            ]
+            exchange = await client.routing.get_exchange("in")
+            assert exchange.config.default_alternate_exchange == "rest"
 
     simulate(scenario, nodes=1)
 

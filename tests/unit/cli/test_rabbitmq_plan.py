@@ -12,8 +12,9 @@ from node.cli.resources import imports
 from node.protocols.rabbitmq_import.access import patterns_of
 from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
 from node.protocols.rabbitmq_import.plan import ImportPlan
+from node.protocols.rabbitmq_import.policy_json import policy_item
 from node.protocols.rabbitmq_import.report import ImportReport
-from quorumq.v1 import queues_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicySettings
 
 
 def planned(document, vhost=None, *, with_users=False):
@@ -84,38 +85,31 @@ def test_the_virtual_host_comes_from_the_option_or_the_file():
         planned(whole, "shpo")
 
 
-def test_policies_combine_with_arguments_as_in_rabbitmq():
-    limits = {"x-max-length": 50, "x-message-ttl": 9_000, "x-overflow": "drop-head"}
-    arguments = limits | {"x-dead-letter-exchange": "own"}
-    chosen = policy("chosen", "^job", 2, max_length=100, message_ttl=1_000)
-    chosen["definition"] |= {"dead-letter-exchange": "other", "dead-letter-routing-key": "key"}
-    chosen["definition"] |= {"overflow": "reject-publish"}
-    cap = policy("cap", "", max_length=70)
-    plan, report = planned(
-        {
-            "queues": [
-                {"name": "job.classic", "arguments": arguments},
-                {"name": "job.quorum", "type": "quorum", "arguments": arguments},
-                {"name": "job.plain"},
-                {"name": "other"},
-            ],
-            "policies": [
-                policy("low", ".*", 1, expires=5_000, dead_letter_routing_key="unused"),
-                chosen,
-                policy("elsewhere", ".*", 9, "streams", max_age="1D"),
-            ],
-            "parameters": [{"component": "operator_policy", "name": "cap", "value": cap}],
-        }
-    )
-    common = {"message_ttl_ms": 1_000, "dead_letter_routing_key": "key"}
-    reject = pb.QUEUE_OVERFLOW_REJECT_PUBLISH
-    assert [queue.policy for queue in plan.queues] == [
-        pb.QueueConfig(**common, dead_letter_exchange="own"),
-        pb.QueueConfig(**common, dead_letter_exchange="own", overflow=reject),
-        pb.QueueConfig(**common, dead_letter_exchange="other", overflow=reject, length_max=70),
-        pb.QueueConfig(idle_expiry_ms=5_000, length_max=70),
-    ]
-    assert plan.queues[2].config == pb.QueueConfig(durable=True)
+@pytest.mark.parametrize(
+    ("apply_to", "definition", "settings"),
+    [
+        ("queues", {"message-ttl": 0, "ha-params": ["a"]}, {"message_ttl_ms": 0}),
+        ("all", {"delivery-limit": -1, "expires": 2**70}, {"idle_expiry_ms": 315_360_000_000}),
+        (
+            "all",
+            {"overflow": "drop-head", "consumer-timeout": 9},
+            {"overflow": 1, "ack_timeout_ms": 9},
+        ),
+        ("all", {"max-length-bytes": 5}, {"length_bytes_max": 5}),
+        ("streams", {"max-length-bytes": 5}, {"retention_bytes": 1 << 20}),
+        ("streams", {"max-age": "48h"}, {"retention_ms": 172_800_000}),
+        ("streams", {"retention-ms": 0}, {"retention_ms": 0}),
+        ("all", {"delayed-retry-type": "failed", "delayed-retry-min": 7}, {"retry_delay_ms": 7}),
+        ("all", {"delayed-retry-type": "disabled", "delayed-retry-min": 7}, {"retry_delay_ms": 0}),
+        ("all", {"delayed-retry-min": 7, "target-group-size": 3}, {"replication_factor": 3}),
+        ("exchanges", {"alternate-exchange": ""}, {"alternate_exchange": ""}),
+    ],
+)
+def test_a_definition_becomes_settings_and_is_returned_as_given(apply_to, definition, settings):
+    given = policy("p", "^a", 3, apply_to) | {"definition": definition, "vhost": "/"}
+    plan, report = planned({"policies": [given]})
+    assert plan.policies[0].policy.settings == PolicySettings(**settings)
+    assert policy_item(plan.policies[0].policy) == given
     assert missing(report) == []
 
 
@@ -136,6 +130,8 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
             ],
             "policies": [
                 policy("federated", "^f", federation_upstream_set="all"),
+                policy("unclosed", "(", max_length=1),
+                policy("wrong", "", max_length="1"),
                 policy("posix", "[[:alpha:]]", max_length=1),
             ],
             "parameters": [{"component": "shovel", "name": "move", "value": uri}],
@@ -148,7 +144,8 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
         ("binding", "amq.rabbitmq.log -> q"),
         ("exchange", "later"),
         ("policy", "federated"),
-        ("policy", "posix"),
+        ("policy", "unclosed"),
+        ("policy", "wrong"),
         ("queue", "log"),
         ("queue", "wrong"),
         ("section", "queus"),

@@ -19,6 +19,7 @@ from node.protocols.http.exchange import Exchange, JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq.patterns import PatternMatcher
 from node.protocols.http.server import HttpServer
+from quorumq.v1.policies_pb2 import ListPoliciesRequest, Policy
 
 T = TypeVar("T")
 
@@ -90,6 +91,11 @@ class ManagementCall:
                 return items
             request.page_token = page.next_page_token
             await asyncio.sleep(0)
+
+    async def policies(self) -> list[Policy]:
+        """Returns the policies and operator policies in scope that the caller may see."""
+        request = ListPoliciesRequest(**self.scope)
+        return await self.all_pages(self.api.policies.list_policies, request, "policies")
 
     async def convert(self, count: int, work: Callable[[], T]) -> T:
         """Runs work on `count` items, in a thread if it would hold up the event loop."""

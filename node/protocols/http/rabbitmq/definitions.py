@@ -1,69 +1,55 @@
-"""Exports and imports the topology in RabbitMQ's format, and lists the policies that it implies."""
+"""Exports and imports the topology in RabbitMQ's format."""
 
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 
 from node.base.rpc.errors import RequestRefused
-from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE
 from node.protocols.amqp.handshake import RABBITMQ_VERSION
-from node.protocols.amqp.queue_arguments import declared_arguments, policy_definition
+from node.protocols.amqp.queue_arguments import declared_arguments
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
-from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.bindings import binding_item, stored_bindings
 from node.protocols.http.rabbitmq.call import (
     ITEM_BYTES,
     ManagementCall,
     document,
-    missing,
     no_content,
 )
 from node.protocols.http.rabbitmq.exchanges import all_exchanges, exchange_item
 from node.protocols.http.rabbitmq.local_client import LocalClient
 from node.protocols.http.rabbitmq.overview import versions
-from node.protocols.http.rabbitmq.queues import all_queues, policy_name
+from node.protocols.http.rabbitmq.policies import policy_items
+from node.protocols.http.rabbitmq.queues import all_queues
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
 from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.policies import PatternCompiler, policy_patterns
+from node.protocols.rabbitmq_import.policies import PatternCompiler, unbounded_patterns
+from node.protocols.rabbitmq_import.policy_json import policy_item
 from node.protocols.rabbitmq_import.report import ImportReport
 from quorumq.errors import QuorumqError
+from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QueueInfo
-from quorumq.v1.routing_pb2 import ExchangeInfo
 from quorumq.v1.security_pb2 import ListUsersRequest
 
 POLICIES_CPU_S = 5
 _ACCESS_SECTIONS = ("users", "permissions", "topic_permissions")
-_SPECIAL = re.compile(r"[\\^$.|?*+()\[\]{}]")
-
-
-async def list_policies(call: ManagementCall) -> JsonReply:
-    return await listing.listed(call, await _all_policies(call))
-
-
-async def get_policy(call: ManagementCall) -> JsonReply:
-    for policy in await _all_policies(call):
-        if policy["name"] == call.path["name"]:
-            return listing.single(call, policy)
-    raise missing(f"there is no policy '{call.path['name']}'")
 
 
 async def export(call: ManagementCall) -> JsonReply:
     """Leaves out exclusive queues with their bindings, and everything about users."""
     queues = [queue for queue in await all_queues(call) if queue.topic]
     exchanges = [one for one in await all_exchanges(call) if not one.predeclared]
-    bindings = await stored_bindings(call)
+    bindings, policies = await stored_bindings(call), await call.policies()
     head = {"rabbit_version": RABBITMQ_VERSION, **versions(call)}
 
     def render() -> JsonObject:
         kept = {(queue.namespace, queue.name) for queue in queues}
         sections = {
-            "parameters": [],
-            "policies": [*_policies(queues, exchanges)],
+            "parameters": [_parameter(one) for one in policies if one.is_operator],
+            "policies": policy_items(policies, queues, exchanges),
             "queues": [*map(_queue, queues)],
             "exchanges": [*map(exchange_item, exchanges)],
             "bindings": [
@@ -81,7 +67,8 @@ async def export(call: ManagementCall) -> JsonReply:
         empty: JsonObject = {name: [] for name in (*_ACCESS_SECTIONS, "global_parameters")}
         return head | {"vhosts": vhosts} | empty | sections
 
-    return JsonReply(render, (len(queues) + len(exchanges) + len(bindings)) * ITEM_BYTES)
+    count = len(queues) + len(exchanges) + len(bindings) + len(policies)
+    return JsonReply(render, count * ITEM_BYTES)
 
 
 async def load(call: ManagementCall) -> JsonReply:
@@ -90,7 +77,7 @@ async def load(call: ManagementCall) -> JsonReply:
     try:
         plan = await _planned(call, report)
         client = LocalClient(call.api, call.context)
-        await TopologyImporter(client, plan, report, is_dry_run=False).run()
+        await TopologyImporter(client, plan, report, is_dry_run=False, allow_data_loss=True).run()
     except InvalidDefinitions as error:
         raise RequestRefused("BAD_REQUEST", str(error)) from None
     except QuorumqError as error:
@@ -125,9 +112,9 @@ async def _planned(call: ManagementCall, report: ImportReport) -> ImportPlan:
 
 
 async def _compiler(call: ManagementCall, file: DefinitionsFile) -> PatternCompiler:
-    """Evaluates the patterns of all policies in advance, so that the plan runs none of them."""
+    """Evaluates the patterns without a step limit in advance, so that the import runs none."""
     patterns, names = await call.exchange.convert(
-        call.exchange.body_bytes, lambda: policy_patterns(file)
+        call.exchange.body_bytes, lambda: unbounded_patterns(file)
     )
     found = await call.patterns.search(patterns, 0, names, cpu_s=POLICIES_CPU_S) if patterns else []
     results = dict(zip(patterns, found, strict=True))
@@ -140,36 +127,10 @@ async def _compiler(call: ManagementCall, file: DefinitionsFile) -> PatternCompi
     return compiled
 
 
-async def _all_policies(call: ManagementCall) -> list[JsonObject]:
-    queues, exchanges = await all_queues(call), await all_exchanges(call)
-    return await call.convert(len(queues) + len(exchanges), lambda: [*_policies(queues, exchanges)])
-
-
-def _policies(
-    queues: Sequence[QueueInfo], exchanges: Sequence[ExchangeInfo]
-) -> Iterator[JsonObject]:
-    """Yields a policy for each queue or exchange that has settings beside its arguments."""
-    for queue in queues:
-        if definition := policy_definition(queue.policy):
-            yield _policy(queue, policy_name(queue), "queues", definition)
-    for exchange in exchanges:
-        if exchange.config.HasField("default_alternate_exchange"):
-            definition = {ALTERNATE_EXCHANGE: exchange.config.default_alternate_exchange}
-            yield _policy(exchange, f"exchange.{exchange.name}", "exchanges", definition)
-
-
-def _policy(
-    target: QueueInfo | ExchangeInfo, name: str, apply_to: str, definition: JsonObject
-) -> JsonObject:
-    literal = _SPECIAL.sub(r"\\\g<0>", target.name)
-    return {
-        "vhost": vhost_of(target.namespace),
-        "name": name,
-        "pattern": f"^{literal}$",
-        "apply-to": apply_to,
-        "definition": definition,
-        "priority": 0,
-    }
+def _parameter(operator_policy: Policy) -> JsonObject:
+    value = policy_item(operator_policy)
+    place = {"vhost": value.pop("vhost"), "name": value.pop("name")}
+    return {**place, "component": "operator_policy", "value": value}
 
 
 def _queue(info: QueueInfo) -> JsonObject:

@@ -12,6 +12,7 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, no_content
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
+from node.protocols.rabbitmq_import.policy_json import ExchangePolicies, effective_definition
 from quorumq.v1 import routing_pb2 as pb
 
 
@@ -33,13 +34,12 @@ async def named_exchange(call: ManagementCall, name: str) -> pb.ExchangeInfo:
 
 async def list_exchanges(call: ManagementCall) -> JsonReply:
     infos = await all_exchanges(call)
-    items = await call.convert(len(infos), lambda: [*map(exchange_item, infos)])
-    return await listing.listed(call, items)
+    return await listing.listed(call, await _with_policies(call, infos))
 
 
 async def get_exchange(call: ManagementCall) -> JsonReply:
     info = await named_exchange(call, exchange_named(call.path["name"]))
-    return listing.single(call, exchange_item(info))
+    return listing.single(call, (await _with_policies(call, [info]))[0])
 
 
 async def declare_exchange(call: ManagementCall) -> JsonReply:
@@ -76,6 +76,22 @@ async def delete_exchange(call: ManagementCall) -> JsonReply:
     if not response.existed:
         raise not_found("exchange", name, call.namespace)
     return no_content()
+
+
+async def _with_policies(call: ManagementCall, infos: list[pb.ExchangeInfo]) -> list[JsonObject]:
+    stored = await call.policies()
+
+    def render() -> list[JsonObject]:
+        policies, items = ExchangePolicies(stored), [*map(exchange_item, infos)]
+        for info, item in zip(infos, items, strict=True):
+            policy, operator = policies.of(info.namespace, info.name)
+            if policy or operator:
+                item["policy"] = policy.name if policy else None
+                item["operator_policy"] = operator.name if operator else None
+                item["effective_policy_definition"] = effective_definition(policy, operator)
+        return items
+
+    return await call.convert(len(infos) * (1 + len(stored)), render)
 
 
 def exchange_item(info: pb.ExchangeInfo) -> JsonObject:

@@ -13,6 +13,7 @@ from quorumq.admin import Admin
 from quorumq.channel import Method, Q, R
 from quorumq.connection import Connection
 from quorumq.errors import from_message
+from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.security import Security
 
@@ -23,6 +24,7 @@ class LocalClient:
     def __init__(self, api: BrokerApi, context: RequestContext) -> None:
         connection = cast("Connection", _LocalConnection(api, context))
         self.admin = Admin(connection)
+        self.policies = Policies(connection)
         self.routing = Routing(connection)
         self.security = Security(connection)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
 
 from node.api.topics.topology import Topic
 from node.base.rpc.paging import PAGE_SIZE_MAX
@@ -18,11 +18,15 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall, no_content, node_name
 from node.protocols.http.rabbitmq.connections import consumer_items
+from node.protocols.rabbitmq_import.policy_json import effective_definition, own_policy_identity
 from quorumq.v1 import queues_pb2 as pb
+from quorumq.v1.policies_pb2 import Policy
 
 TOTALS = ("messages", "messages_ready", "messages_unacknowledged")
 _COUNTED = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
 _PLACED = ("node", "leader", "members", "online")
+
+_Definitions = Callable[[str, str, str], JsonObject]
 
 
 async def all_queues(call: ManagementCall) -> list[pb.QueueInfo]:
@@ -40,14 +44,15 @@ async def named_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
 
 async def list_queues(call: ManagementCall) -> JsonReply:
     infos = await all_queues(call)
-    items = await call.convert(len(infos), lambda: [_settings(info) for info in infos])
+    definitions = await _definitions(call, infos)
+    items = await call.convert(len(infos), lambda: [_settings(one, definitions) for one in infos])
     by_name = {(item["vhost"], item["name"]): info for item, info in zip(items, infos, strict=True)}
     return await listing.listed(call, items, partial(_complete, call, by_name))
 
 
 async def get_queue(call: ManagementCall) -> JsonReply:
     info = await _counted_queue(call, call.path["name"])
-    item = _settings(info) | _counts(info)
+    item = _settings(info, await _definitions(call, [info])) | _counts(info)
     await _add_places(call, [(item, info)])
     if not call.is_set("disable_stats") and listing.wants(call, ["consumer_details"]):
         item["consumer_details"] = await consumer_items(call, info.name)
@@ -85,11 +90,6 @@ async def purge_queue(call: ManagementCall) -> JsonReply:
     with rabbitmq_texts("queue", request.name, call.namespace):
         await call.api.queues.purge_queue(request, call.context)
     return no_content()
-
-
-def policy_name(info: pb.QueueInfo) -> str:
-    """Names the settings that apply to one queue in place of its arguments."""
-    return f"queue.{info.name}"
 
 
 def totals_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
@@ -137,9 +137,28 @@ async def _add_places(
             }
 
 
-def _settings(info: pb.QueueInfo) -> JsonObject:
+async def _definitions(call: ManagementCall, infos: Sequence[pb.QueueInfo]) -> _Definitions:
+    """Returns a function of a namespace and the names of a policy and an operator policy."""
+    policies: dict[tuple[str, str, bool], Policy] = {}
+    if any(info.policy_name or info.operator_policy_name for info in infos):
+        policies = {
+            (one.namespace, one.name, one.is_operator): one for one in await call.policies()
+        }
+
+    @cache
+    def merged(namespace: str, name: str, operator: str) -> JsonObject:
+        return effective_definition(
+            policies.get((namespace, name, False)), policies.get((namespace, operator, True))
+        )
+
+    return merged
+
+
+def _settings(info: pb.QueueInfo, definitions: _Definitions) -> JsonObject:
     # There is no `delivery_limit`: NServiceBus would answer any value with a new policy.
-    definition = policy_definition(info.policy)
+    own = policy_definition(info.policy)
+    own_name = own_policy_identity("queue", info.name)[0] if own else None
+    definition = own | definitions(info.namespace, info.policy_name, info.operator_policy_name)
     item = {
         "name": info.name,
         "vhost": vhost_of(info.namespace),
@@ -148,8 +167,8 @@ def _settings(info: pb.QueueInfo) -> JsonObject:
         "auto_delete": info.config.auto_delete,
         "exclusive": info.HasField("exclusive_node_id"),
         "arguments": declared_arguments(info.config),
-        "policy": policy_name(info) if definition else None,
-        "operator_policy": None,
+        "policy": info.policy_name or own_name,
+        "operator_policy": info.operator_policy_name or None,
         "effective_policy_definition": definition,
     }
     if item["exclusive"]:

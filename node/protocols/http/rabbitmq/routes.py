@@ -25,6 +25,7 @@ from node.protocols.http.rabbitmq import (
     health,
     nodes,
     overview,
+    policies,
     queues,
 )
 from node.protocols.http.rabbitmq.call import Handler, ManagementCall, missing
@@ -79,9 +80,8 @@ _ROUTES: dict[str, dict[str, Handler]] = {
     "vhosts/:vhost/connections": {"GET": connections.list_connections},
     "consumers": {"GET": connections.list_consumers},
     "consumers/:vhost": {"GET": connections.list_consumers},
-    "policies": {"GET": definitions.list_policies},
-    "policies/:vhost": {"GET": definitions.list_policies},
-    "policies/:vhost/:name": {"GET": definitions.get_policy},
+    **policies.routes("policies", is_operator=False),
+    **policies.routes("operator-policies", is_operator=True),
     "definitions": {"GET": definitions.export, "POST": definitions.load},
     "definitions/:vhost": {"GET": definitions.export, "POST": definitions.load},
     "aliveness-test/:vhost": {"GET": health.check_ready},
@@ -101,7 +101,6 @@ _ROUTES: dict[str, dict[str, Handler]] = {
 }
 _TEMPLATES = [(route.split("/"), handlers) for route, handlers in _ROUTES.items()]
 _ADVICE = {
-    "policies": "there are no policies that match by pattern; use arguments, or import definitions",
     "vhosts": "every virtual host exists without being created",
     "channels": "use /api/connections/NAME/channels",
     "users": "use `quorumq user`",

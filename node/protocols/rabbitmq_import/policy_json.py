@@ -1,0 +1,204 @@
+"""Converts policies from and to RabbitMQ's JSON.
+
+What the typed settings cannot express is kept in `ignored_keys_json`, so that a definition is
+returned exactly as it was given.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from cluster.controller.model import REPLICATION_FACTOR_MAX
+from node.protocols.amqp.arguments import TEN_YEARS_MS
+from node.protocols.amqp.vhosts import vhost_of
+from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions
+from node.store.metadata.policies.matching import Matched, PolicySet, ResourceKind, Subject
+from node.store.metadata.policies.precedence import combine
+from node.store.metadata.topics.subscription_settings import RETRY_DELAY_MS_MAX
+from quorumq.routing import OVERFLOWS
+from quorumq.v1 import policies_pb2 as pb
+
+TARGETS = {
+    "all": pb.POLICY_TARGET_ALL,
+    "queues": pb.POLICY_TARGET_QUEUES,
+    "classic_queues": pb.POLICY_TARGET_CLASSIC_QUEUES,
+    "quorum_queues": pb.POLICY_TARGET_QUORUM_QUEUES,
+    "streams": pb.POLICY_TARGET_TOPICS,
+    "exchanges": pb.POLICY_TARGET_EXCHANGES,
+}
+# These choose how RabbitMQ stores and replicates a queue. With `x-` they are also arguments.
+STORAGE_KEYS = (
+    *("ha-mode", "ha-params", "ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown"),
+    *("ha-promote-on-failure", "queue-mode", "queue-version", "queue-master-locator"),
+    *("queue-leader-locator", "max-in-memory-length", "max-in-memory-bytes"),
+    *("quorum-initial-group-size", "quorum-target-group-size", "dead-letter-strategy"),
+    *("initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"),
+    *("member-placement-tag", "consumer-disconnected-timeout"),
+)
+
+_NUMBER_MAX = 2**53 - 1
+_DELIVERY_LIMIT_MAX = 9_999
+_STREAM_BYTES_MIN = 1 << 20
+# Each has a field, the lowest valid value, and the highest value that the field can have.
+_NUMBERS = {
+    "message-ttl": ("message_ttl_ms", 0, TEN_YEARS_MS),
+    "expires": ("idle_expiry_ms", 1, TEN_YEARS_MS),
+    "max-length": ("length_max", 0, _NUMBER_MAX),
+    "max-length-bytes": ("length_bytes_max", 0, _NUMBER_MAX),
+    "delivery-limit": ("delivery_limit", -_NUMBER_MAX, _NUMBER_MAX),
+    "consumer-timeout": ("ack_timeout_ms", 0, TEN_YEARS_MS),
+    "delayed-retry-min": ("retry_delay_ms", 1, RETRY_DELAY_MS_MAX),
+    "delayed-retry-max": ("retry_delay_ms_max", 0, RETRY_DELAY_MS_MAX),
+    "target-group-size": ("replication_factor", 1, REPLICATION_FACTOR_MAX),
+    # RabbitMQ lacks these two. They appear only for values that its own keys cannot express.
+    "retention-ms": ("retention_ms", 0, _NUMBER_MAX),
+    "retention-bytes": ("retention_bytes", 0, _NUMBER_MAX),
+}
+_NAMES = {
+    "dead-letter-exchange": "dead_letter_exchange",
+    "dead-letter-routing-key": "dead_letter_routing_key",
+    "alternate-exchange": "alternate_exchange",
+}
+_RETRY_TYPE = "delayed-retry-type"
+_CHOICES = {"overflow": (*OVERFLOWS,), _RETRY_TYPE: ("all", "failed", "returned", "disabled")}
+_DAY_MS = 86_400_000
+_AGE_UNITS = {
+    **{"Y": 365 * _DAY_MS, "M": 30 * _DAY_MS, "D": _DAY_MS},
+    **{"h": 3_600_000, "m": 60_000, "s": 1_000},
+}
+_AGE = re.compile(r"0*([1-9][0-9]{0,19})([YMDhms])")
+_SPECIAL = re.compile(r"[\\^$.|?*+()\[\]{}]")
+
+EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age"))
+
+
+def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool) -> pb.Policy:
+    """Raises InvalidDefinitions for a malformed policy, and ValueError for an invalid value."""
+    pattern, definition = given.get("pattern", str), given.table("definition")
+    apply_to, priority = given.get("apply-to", str, "all"), given.get("priority", int, 0)
+    if apply_to not in TARGETS:
+        raise InvalidDefinitions(f"{given.place}: apply-to cannot be {apply_to!r}")
+    if not -(2**31) <= priority < 2**31:
+        raise ValueError(f"the priority {priority} needs more than 32 bits")
+    policy = pb.Policy(
+        namespace=namespace,
+        name=name,
+        pattern=pattern,
+        target=TARGETS[apply_to],
+        priority=priority,
+        is_operator=is_operator,
+        settings=_settings_of(definition, is_for_streams=apply_to == "streams"),
+    )
+    typed = definition_of(policy)
+    ignored = {key: value for key, value in definition.items() if typed.get(key, ()) != value}
+    if ignored:
+        policy.ignored_keys_json = json.dumps(ignored, sort_keys=True, ensure_ascii=False)
+    return policy
+
+
+def policy_item(policy: pb.Policy) -> dict[str, Any]:
+    return {
+        "vhost": vhost_of(policy.namespace),
+        "name": policy.name,
+        "pattern": policy.pattern,
+        "apply-to": next((name for name in TARGETS if TARGETS[name] == policy.target), "all"),
+        "definition": definition_of(policy),
+        "priority": policy.priority,
+    }
+
+
+def definition_of(policy: pb.Policy) -> dict[str, Any]:
+    values = {field.name: value for field, value in policy.settings.ListFields()}
+    if policy.target == pb.POLICY_TARGET_TOPICS:
+        values.pop("length_bytes_max", None)
+        if values.get("retention_bytes"):
+            values["length_bytes_max"] = values.pop("retention_bytes")
+    definition = _keys_of(values)
+    ignored = json.loads(policy.ignored_keys_json or "{}")
+    if "max-age" in definition and "retention-ms" in ignored:
+        del definition["max-age"]
+    return {**definition, **ignored}
+
+
+def effective_definition(policy: pb.Policy | None, operator: pb.Policy | None) -> dict[str, Any]:
+    """Merges the definitions of a resource's policies. As in RabbitMQ, arguments play no part."""
+    first, second = (definition_of(one) if one else {} for one in (policy, operator))
+    fields = pb.PolicySettings.DESCRIPTOR.fields_by_name
+    settings = combine({}, Matched(policy, operator), fields, own={})
+    merged = _keys_of({name: one.value for name, one in settings.items()})
+    return first | second | {key: merged[key] for key in merged if key in first and key in second}
+
+
+class ExchangePolicies:
+    """Finds the policy and the operator policy of exchanges."""
+
+    def __init__(self, policies: Iterable[pb.Policy]) -> None:
+        self._policies = PolicySet(policies)
+
+    def of(self, namespace: str, name: str) -> tuple[pb.Policy | None, pb.Policy | None]:
+        subject = Subject(namespace, name, ResourceKind.EXCHANGE) if name else None
+        return self._policies.matching(subject)
+
+
+def own_policy_identity(kind: str, name: str) -> tuple[str, str]:
+    """Returns the name and the pattern under which the own policy of one resource is shown."""
+    literal = _SPECIAL.sub(r"\\\g<0>", name)
+    return f"{kind}.{name}", f"^{literal}$"
+
+
+def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
+    fields = {key: field for key, (field, _, _) in _NUMBERS.items()} | _NAMES
+    definition = {key: values[field] for key, field in fields.items() if field in values}
+    for name, number in OVERFLOWS.items():
+        if values.get("overflow") == number:
+            definition["overflow"] = name
+    if (delay := values.get("retry_delay_ms")) is not None:
+        definition[_RETRY_TYPE] = "all" if delay else "disabled"
+        if not delay:
+            del definition["delayed-retry-min"]
+    if (age := values.get("retention_ms")) and age % 1_000 == 0:
+        unit = next(unit for unit in "Dhms" if age % _AGE_UNITS[unit] == 0)
+        definition["max-age"] = f"{definition.pop('retention-ms') // _AGE_UNITS[unit]}{unit}"
+    return definition
+
+
+def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.PolicySettings:
+    values: dict[str, Any] = {}
+    for key, value in definition.items():
+        if key in EFFECTIVE_KEYS and not _is_valid(key, value):
+            raise ValueError(f"{json.dumps(value)[:200]} is not a valid {key}")
+        if key in _NUMBERS:
+            field, _, most = _NUMBERS[key]
+            values[field] = min(value, most)
+        elif key in _NAMES:
+            values[_NAMES[key]] = value
+    if age := _AGE.fullmatch(definition.get("max-age", "")):
+        values["retention_ms"] = min(int(age[1]) * _AGE_UNITS[age[2]], _NUMBER_MAX // 1_000 * 1_000)
+    if "overflow" in definition:
+        values["overflow"] = OVERFLOWS[definition["overflow"]]
+    if not 0 <= values.get("delivery_limit", 0) <= _DELIVERY_LIMIT_MAX:
+        del values["delivery_limit"]  # There is no limit.
+    if values.get("ack_timeout_ms") == 0:
+        values["ack_timeout_ms"] = 1
+    if is_for_streams and "length_bytes_max" in values:
+        values["retention_bytes"] = max(values.pop("length_bytes_max"), _STREAM_BYTES_MIN)
+    if (retry := definition.get(_RETRY_TYPE)) is None:
+        values.pop("retry_delay_ms", None)
+    elif retry == "disabled":
+        values["retry_delay_ms"] = 0
+    elif "retry_delay_ms" not in values:
+        raise ValueError(f"delayed-retry-min is required when {_RETRY_TYPE} is {retry}")
+    return pb.PolicySettings(**values)
+
+
+def _is_valid(key: str, value: object) -> bool:
+    if key in _NUMBERS:
+        return type(value) is int and value >= _NUMBERS[key][1]
+    if not isinstance(value, str):
+        return False
+    if key in _CHOICES:
+        return value in _CHOICES[key]
+    return key in _NAMES or _AGE.fullmatch(value) is not None

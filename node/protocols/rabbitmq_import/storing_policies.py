@@ -1,0 +1,155 @@
+"""Stores the policies of a plan, and folds those that the cluster does not take."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+from node.base.work.runners import WorkPace
+from node.protocols.rabbitmq_import.definitions import PREDECLARED
+from node.protocols.rabbitmq_import.plan import ImportPlan, PlannedExchange, PlannedQueue
+from node.protocols.rabbitmq_import.policies import PlannedPolicy, folded_settings
+from node.protocols.rabbitmq_import.report import ImportItem, ImportReport, described_loss
+from node.store.metadata.policies.matching import ResourceKind
+from node.store.metadata.policies.subjects import queue_kind
+from quorumq import errors
+from quorumq.policies import POLICY_TARGETS, Policies
+from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.routing_pb2 import ExchangeConfig
+
+_MATCH_US = 100  # A pattern may use all its steps.
+_TARGET_NAMES: dict[int, Any] = {number: name for name, number in POLICY_TARGETS.items()}
+_CANNOT_STORE = (errors.FeatureNotEnabled, errors.QuotaReached, errors.PermissionDenied)
+
+
+class PolicyImporter:
+    """Once a policy is folded, so are all that follow it in its namespace. Stored ones of a lower
+    priority would override the folded values."""
+
+    def __init__(
+        self,
+        policies: Policies,
+        plan: ImportPlan,
+        report: ImportReport,
+        *,
+        is_dry_run: bool,
+        allow_data_loss: bool,
+    ) -> None:
+        self._policies = policies
+        self._plan = plan
+        self._report = report
+        self._is_dry_run = is_dry_run
+        self._allow_data_loss = allow_data_loss
+        self._ranked: dict[str, list[PlannedPolicy]] = defaultdict(list)  # by namespace
+        self._folded: set[ImportItem] = set()
+        self._obstacles: dict[str, str] = {}  # Why the policies of a namespace are folded.
+        self._pace = WorkPace()
+
+    async def store(self) -> None:
+        existing = {}
+        if self._plan.policies:
+            with suppress(errors.FeatureNotEnabled):
+                existing = {_identity(one): one for one in await self._policies.list_policies()}
+        for planned in self._plan.policies:
+            await self._pace.spend(_MATCH_US)
+            current = existing.get(_identity(planned.policy))
+            if current == planned.policy:
+                self._report.count("policy", "unchanged")
+            elif not await self._store_or_fold(planned, is_new=current is None):
+                continue
+            self._ranked[planned.policy.namespace].append(planned)
+        for vhost, namespace in self._report.namespaces.items():
+            for item in (ImportItem("exchange", vhost, name) for name in PREDECLARED):
+                if await self._alternate(item, namespace) is not None:
+                    self._report.lacks(
+                        item,
+                        "Only a stored policy can give a predeclared exchange an alternate one.",
+                        "If applications publish to it, move them to an exchange of their own.",
+                    )
+
+    async def with_folded_queue(self, planned: PlannedQueue) -> PlannedQueue:
+        item, namespace, config, _ = planned
+        matched = await self._to_fold(item, namespace, queue_kind(config))
+        return planned._replace(policy=folded_settings(config, *matched))
+
+    async def with_folded_exchange(self, planned: PlannedExchange) -> PlannedExchange:
+        config = ExchangeConfig(
+            default_alternate_exchange=await self._alternate(planned.item, planned.namespace)
+        )
+        config.MergeFrom(planned.config)
+        return planned._replace(config=config)
+
+    async def _store_or_fold(self, planned: PlannedPolicy, *, is_new: bool) -> bool:
+        """Returns False if the policy is left out."""
+        item, namespace = planned.item, planned.policy.namespace
+        if planned.pattern_fault:
+            obstacle = f"the pattern of {item.name} {planned.pattern_fault}"
+            self._obstacles.setdefault(namespace, obstacle)
+        if namespace not in self._obstacles:
+            try:
+                return await self._store(planned, is_new=is_new)
+            except _CANNOT_STORE as error:
+                self._obstacles[namespace] = str(error)
+        self._folded.add(item)
+        self._report.count("policy", "not_imported")
+        self._report.note(
+            item,
+            "It applies only to the queues and exchanges in the file, without timeouts, retry"
+            " delays, retention or replicas, because it cannot be stored:"
+            f" {self._obstacles[namespace]}.",
+            "Import again when this has changed.",
+        )
+        return True
+
+    async def _store(self, planned: PlannedPolicy, *, is_new: bool) -> bool:
+        item, policy = planned.item, planned.policy
+        set_policy = partial(
+            self._policies.set_policy,
+            policy.name,
+            policy.pattern,
+            namespace=policy.namespace,
+            apply_to=_TARGET_NAMES[policy.target],
+            priority=policy.priority,
+            is_operator=policy.is_operator,
+            ignored_keys_json=policy.ignored_keys_json,
+            **{field.name: value for field, value in policy.settings.ListFields()},
+        )
+        if self._is_dry_run or not self._allow_data_loss:
+            impact = (await set_policy(validate_only=True)).impact
+            if impact.may_delete_data:
+                self._report.deletes(item, described_loss(impact), self._allow_data_loss)
+                if not self._allow_data_loss:
+                    return False
+        if not self._is_dry_run:
+            await set_policy(allow_data_loss=True)
+        self._report.count("policy", "created" if is_new else "updated")
+        return True
+
+    async def _alternate(self, item: ImportItem, namespace: str) -> str | None:
+        policy, _ = await self._to_fold(item, namespace, ResourceKind.EXCHANGE)
+        has_one = policy is not None and policy.settings.HasField("alternate_exchange")
+        return policy.settings.alternate_exchange if policy and has_one else None
+
+    async def _to_fold(
+        self, item: ImportItem, namespace: str, kind: ResourceKind
+    ) -> tuple[pb.Policy | None, pb.Policy | None]:
+        """Returns the policy and the operator policy whose values the resource itself must hold."""
+        found: dict[bool, pb.Policy] = {}  # by whether it is an operator policy
+        seen, targets = set(), (pb.POLICY_TARGET_ALL, *kind.value)
+        for one in self._ranked[namespace] if namespace in self._obstacles else ():
+            await self._pace.spend(_MATCH_US)
+            is_operator = one.policy.is_operator
+            if is_operator not in seen and one.policy.target in targets and one.matches(item.name):
+                seen.add(is_operator)
+                if one.item in self._folded:
+                    found[is_operator] = deepcopy(one.policy)
+                    # Older nodes would refuse a queue that has this field.
+                    found[is_operator].settings.ClearField("ack_timeout_ms")
+        return found.get(False, self._plan.own_policies.get(item)), found.get(True)
+
+
+def _identity(policy: pb.Policy) -> tuple[str, str, bool]:
+    return policy.namespace, policy.name, policy.is_operator
