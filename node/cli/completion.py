@@ -27,8 +27,8 @@ def command(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
     It completes commands, options, and the names of topics, subscriptions, exchanges, queues,
-    groups, transactions, users and contexts. To enable it, add one of these lines to the shell's
-    startup file:
+    policies, groups, transactions, users and contexts. To enable it, add one of these lines to the
+    shell's startup file:
 
     \b
       eval "$(quorumq completion bash)"
@@ -124,6 +124,13 @@ async def complete_schedule(ctx: click.Context, client: Client, incomplete: str)
 
     found = await client.schedules.list_schedules(namespace=_namespace(ctx), prefix=incomplete)
     return [schedule.schedule_id for schedule in found]
+
+
+@_completion
+async def complete_policy(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
+
+    found = await client.policies.list_policies(namespace=_namespace(ctx))
+    return [one.name for one in found if one.is_operator or not ctx.params.get("is_operator")]
 
 
 def _namespace(ctx: click.Context) -> str:

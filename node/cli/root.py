@@ -51,6 +51,7 @@ COMMANDS = {
         "node.cli.resources.bindings",
         "Route from exchanges to queues and other exchanges.",
     ),
+    "policy": ("node.cli.resources.policies", "Give settings to queues and topics by name."),
     "schedule": ("node.cli.resources.schedules", "Publish a record later or repeatedly."),
     "dlq": ("node.cli.messages.dlq", "List, summarize, redrive and purge dead letters."),
     "trace": ("node.cli.messages.trace", "Show where a record is and what became of it."),

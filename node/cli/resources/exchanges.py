@@ -13,6 +13,7 @@ from node.cli.framework.namespaces import listed_namespace_option, namespace_opt
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import confirm, current_output, run, yes_option
 from node.cli.messages.exchange_publish import publish
+from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from quorumq.routing import EXCHANGE_TYPES
 from quorumq.v1 import routing_pb2 as pb
 
@@ -29,7 +30,7 @@ _COLUMNS = (
 
 @click.group("exchange", cls=CommandGroup, commands=[publish])
 def command() -> None:
-    """Create, list and delete exchanges, and publish through them.
+    """Create, list, describe and delete exchanges, and publish through them.
 
     An exchange copies each message to the queues whose bindings match it.
     """
@@ -81,14 +82,7 @@ def command() -> None:
 def create(name: str, **given: Any) -> None:
     """Create an exchange. Succeeds if an exchange with the same settings already exists."""
     declared = run(lambda client: client.routing.declare_exchange(name, **given), changes=True)
-    output, shown = current_output(), as_dict(declared.exchange)
-    if output.form == "table":
-        shown |= {
-            field: "''" if v == "" else v
-            for field, v in shown.pop("config").items()
-            if v != "" or not field.startswith("hash_")
-        }
-    output.one(shown)
+    _show(declared.exchange, EffectiveSettings())
 
 
 @command.command("list")
@@ -99,6 +93,19 @@ def list_exchanges(**given: Any) -> None:
     found = run(lambda client: client.routing.list_exchanges(**given))
     output = current_output()
     output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], _COLUMNS)
+
+
+@command.command("describe")
+@click.argument("name", shell_complete=complete_exchange)
+@namespace_option
+def describe(name: str, namespace: str) -> None:
+    """Show an exchange's settings, and where its alternate exchange comes from."""
+    exchange, effective = describe_with_settings(
+        lambda client: client.routing.get_exchange(name, namespace=namespace),
+        exchange=name,
+        namespace=namespace,
+    )
+    _show(exchange, effective)
 
 
 @command.command("delete")
@@ -114,6 +121,18 @@ def delete(name: str, yes: bool, **given: Any) -> None:
         raise failures.CommandFailed(
             "EXCHANGE_NOT_FOUND", f"there is no exchange {name} in {given['namespace']}"
         )
+
+
+def _show(exchange: pb.ExchangeInfo, effective: EffectiveSettings) -> None:
+    output, shown = current_output(), as_dict(exchange)
+    if output.form == "table":
+        shown |= {
+            field: "''" if v == "" else v
+            for field, v in shown.pop("config").items()
+            if v != "" or not field.startswith("hash_")
+        }
+    output.one(shown | effective.fields())
+    effective.print_table()
 
 
 def _row(exchange: pb.ExchangeInfo) -> dict[str, Any]:

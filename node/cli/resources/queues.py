@@ -17,6 +17,7 @@ from node.cli.framework.namespaces import listed_namespace_option, namespace_opt
 from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from quorumq.v1 import queues_pb2 as pb
 
 _force_option = click.option(
@@ -32,6 +33,7 @@ _COLUMNS = (
     ("consumers", "consumers"),
     ("settings", "settings"),
 )
+_POLICY_COLUMNS = (("policy", "policy_name"), ("operator policy", "operator_policy_name"))
 _TRANSACTION_COLUMNS = (
     ("held back", "withheld_messages"),
     ("by transaction", "blocking_transaction_id"),
@@ -39,15 +41,8 @@ _TRANSACTION_COLUMNS = (
 _INT64_MAX = (1 << 63) - 1
 _UINT32 = click.IntRange(0, (1 << 32) - 1)
 
-_with_settings = options(
-    click.option(
-        "--durable/--transient",
-        default=True,
-        help="What AMQP clients must declare. Both kinds survive a restart. Default: durable.",
-    ),
-    click.option(
-        "--auto-delete", is_flag=True, help="Delete the queue when its last consumer has gone."
-    ),
+# A policy has these too.
+limit_options = options(
     click.option(
         "--message-ttl",
         "message_ttl_ms",
@@ -59,11 +54,6 @@ _with_settings = options(
         "idle_expiry_ms",
         type=Milliseconds(1, _INT64_MAX),
         help="Delete the queue when it has not been used for this long.",
-    ),
-    click.option(
-        "--priority-max",
-        type=click.IntRange(0, 255),
-        help="Deliver strictly by priority, up to this one. Default: ignore priorities.",
     ),
     click.option(
         "--length-max", type=click.IntRange(0, _INT64_MAX), help="Maximum number of ready messages."
@@ -91,6 +81,28 @@ _with_settings = options(
         "--delivery-limit",
         type=_UINT32,
         help="Dead-letter a message that returns to the queue more often than this.",
+    ),
+    click.option(
+        "--ack-timeout",
+        "ack_timeout_ms",
+        type=Milliseconds(1, _INT64_MAX),
+        help="Take a message back from a consumer that has held it this long.",
+    ),
+)
+_with_settings = options(
+    click.option(
+        "--durable/--transient",
+        default=True,
+        help="What AMQP clients must declare. Both kinds survive a restart. Default: durable.",
+    ),
+    click.option(
+        "--auto-delete", is_flag=True, help="Delete the queue when its last consumer has gone."
+    ),
+    limit_options,
+    click.option(
+        "--priority-max",
+        type=click.IntRange(0, 255),
+        help="Deliver strictly by priority, up to this one. Default: ignore priorities.",
     ),
     click.option(
         "--single-active-consumer", is_flag=True, help="Deliver only to the oldest consumer."
@@ -136,9 +148,10 @@ def command() -> None:
     multiple=True,
     metavar="NAME=VALUE",
     help="A setting that applies although declarations do not name it, such as length_max=1000."
-    " Can be repeated. Together they replace the queue's policy.",
+    " Can be repeated. Together they replace the queue's own policy, which yields to those of"
+    " `quorumq policy`.",
 )
-@click.option("--no-policy", is_flag=True, help="Remove the queue's policy.")
+@click.option("--no-policy", is_flag=True, help="Remove the queue's own policy.")
 def create(
     name: str,
     namespace: str,
@@ -167,7 +180,7 @@ def create(
         ),
         changes=True,
     )
-    _show(declared.queue)
+    _show(declared.queue, EffectiveSettings())
 
 
 @command.command("list")
@@ -190,7 +203,8 @@ def list_queues(namespace: str | None, prefix: str) -> None:
                 settings["exclusive_node_id"] = row["exclusive_node_id"]
             row["settings"] = settings or None
     is_withheld = any(queue.withheld_messages for queue in found)
-    output.items(rows, _COLUMNS + _TRANSACTION_COLUMNS * is_withheld)
+    policies = tuple(one for one in _POLICY_COLUMNS if any(row[one[1]] for row in rows))
+    output.items(rows, _COLUMNS + policies + _TRANSACTION_COLUMNS * is_withheld)
 
 
 @command.command("describe")
@@ -198,7 +212,12 @@ def list_queues(namespace: str | None, prefix: str) -> None:
 @namespace_option
 def describe(name: str, namespace: str) -> None:
     """Show a queue's settings, its counts, its consumers, and the topic that stores it."""
-    _show(run(lambda client: client.routing.get_queue(name, namespace=namespace)))
+    queue, effective = describe_with_settings(
+        lambda client: client.routing.get_queue(name, namespace=namespace),
+        queue=name,
+        namespace=namespace,
+    )
+    _show(queue, effective)
     show_consumers_of(namespace=namespace, queue=name)
 
 
@@ -248,16 +267,18 @@ def _suggesting_force() -> Iterator[None]:
         raise failures.CommandFailed(failure.reason, text) from failure
 
 
-def _show(queue: pb.QueueInfo) -> None:
+def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:
     output, shown = current_output(), as_dict(queue)
     if output.form == "table":
         shown |= _notable(shown.pop("config", None) or {})
-        if not queue.member_queues:
-            shown.pop("member_queues", None)
+        for name in ("member_queues", "policy_name", "operator_policy_name"):
+            if not shown[name]:
+                del shown[name]
         shown["policy"] = _notable(shown.pop("policy", {})) or None
         for name, meter in shown.pop("activity", {}).items():
             shown[name] = f"{meter['total']:,} ({meter['per_second']:,.1f}/s)"
-    output.one(shown)
+    output.one(shown | effective.fields())
+    effective.print_table()
 
 
 def _notable(config: dict[str, Any]) -> dict[str, Any]:

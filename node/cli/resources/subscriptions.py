@@ -18,6 +18,7 @@ from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.messages.read import one_start_for_all, parse_start, partitions_option, start_option
+from node.cli.resources.effective_settings import describe_with_settings
 from quorumq import Client, QuorumqError, Start
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
@@ -148,12 +149,17 @@ def list_subscriptions(topic: str) -> None:
 def describe(topic: str, subscription: str) -> None:
     """Show the settings of a subscription and its progress."""
 
-    described = run(lambda client: client.admin.describe_subscription(topic, subscription))
+    described, effective = describe_with_settings(
+        lambda client: client.admin.describe_subscription(topic, subscription),
+        topic=topic,
+        subscription=subscription,
+    )
     output = current_output()
     if output.form != "table":
-        output.one(as_dict(described))
+        output.one(as_dict(described) | effective.fields())
         return
     output.one(_subscription_dict(described.subscription))
+    effective.print_table()
     output.items([partition_dict(row) for row in described.partitions], PARTITION_COLUMNS)
     show_blocking(output, described.partitions)
 

@@ -14,6 +14,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.resources.effective_settings import describe_with_settings
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -33,7 +34,8 @@ _PARTITION_HEADINGS = (
 # Without a leader nothing else is known of a partition. A 0 there would look like lost records.
 _KNOWN_WITHOUT_LEADER = ("partition", "leader", "replicas", "recovered_at_ms", "error")
 
-_with_settings = options(
+# A policy has these too.
+retention_options = options(
     click.option("--replication-factor", type=int, help="Number of replicas per partition."),
     click.option(
         "--retention-bytes",
@@ -46,6 +48,9 @@ _with_settings = options(
         type=Milliseconds(0),
         help="Maximum age of records, in milliseconds or with a unit (7d). 0 means unlimited.",
     ),
+)
+_with_settings = options(
+    retention_options,
     click.option(
         "--compaction/--no-compaction",
         default=None,
@@ -106,12 +111,16 @@ def list_topics(prefix: str, namespace: str | None) -> None:
 def describe(name: str) -> None:
     """Show a topic's settings, partitions, replicas and open transactions."""
 
-    described = run(lambda client: client.admin.describe_topic(name))
+    described, effective = describe_with_settings(
+        lambda client: client.admin.describe_topic(name), topic=name
+    )
     output = current_output()
     if output.form != "table":
-        output.one({**as_dict(described), "partitions": partition_dicts(described)})
+        partitions = partition_dicts(described)
+        output.one({**as_dict(described), "partitions": partitions, **effective.fields()})
         return
     output.one(_topic_dict(described.topic))
+    effective.print_table()
     rows = [partition_row(partition) for partition in described.partitions]
     headings = list(_PARTITION_HEADINGS)
     if any(partition.open_transaction_count for partition in described.partitions):

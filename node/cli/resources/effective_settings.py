@@ -1,0 +1,72 @@
+"""Adds the effective settings and their sources to the description of a resource."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+from node.cli.framework.output import as_dict, enum_name, shown, shown_field, table
+from node.cli.framework.session import current_output, current_settings, run
+from quorumq import Client, QuorumqError
+from quorumq.v1 import policies_pb2 as pb
+
+T = TypeVar("T")
+
+_TIMEOUT_S = 3.0
+
+
+class EffectiveSettings(NamedTuple):
+    """Holds None if the node is too old, refuses or does not answer. Nothing is shown then."""
+
+    response: pb.GetEffectiveSettingsResponse | None = None
+
+    def fields(self) -> dict[str, Any]:
+        """Returns what the resource's JSON document gains."""
+        if self.response is None or current_output().form == "table":
+            return {}
+        sources = {
+            name: enum_name(pb.SettingSource.DESCRIPTOR, source)
+            for name, source in sorted(self.response.sources.items())
+        }
+        return {"effective": as_dict(self.response) | {"sources": sources}}
+
+    def print_table(self) -> None:
+        if (response := self.response) is None or current_output().form != "table":
+            return
+        origins = {
+            pb.SETTING_SOURCE_DEFAULT: "default",
+            pb.SETTING_SOURCE_OWN: "own",
+            pb.SETTING_SOURCE_POLICY: f"policy {shown(response.policy_name)}",
+            pb.SETTING_SOURCE_OPERATOR_POLICY: (
+                f"operator policy {shown(response.operator_policy_name)}"
+            ),
+        }
+        values = readable_settings(response.settings)
+        rows = [
+            [name, shown_field(values, name), origins.get(response.sources[name], "-")]
+            for name in values
+        ]
+        if rows:
+            table(rows, ["effective setting", "value", "source"])
+
+
+def describe_with_settings(
+    describe: Callable[[Client], Awaitable[T]], **resource: str
+) -> tuple[T, EffectiveSettings]:
+    """Takes the arguments of `Policies.get_effective_settings`."""
+
+    async def work(client: Client) -> tuple[T, EffectiveSettings]:
+        described = await describe(client)
+        client.policies.timeout_ms = min(_TIMEOUT_S, current_settings().timeout_s) * 1000
+        with suppress(QuorumqError):
+            response = await client.policies.get_effective_settings(**resource)
+            return described, EffectiveSettings(response)
+        return described, EffectiveSettings()
+
+    return run(work)
+
+
+def readable_settings(settings: pb.PolicySettings) -> dict[str, Any]:
+    """Shows that an empty name is set."""
+    return {name: "''" if value == "" else value for name, value in as_dict(settings).items()}

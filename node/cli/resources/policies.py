@@ -1,0 +1,246 @@
+"""`quorumq policy`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import redirect_stdout
+from typing import Any, TypeVar
+
+import click
+
+from node.cli.completion import complete_exchange, complete_policy, complete_queue
+from node.cli.framework import failures
+from node.cli.framework.configs import settings_given
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import listed_namespace_option, namespace_option
+from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.output import Output, as_dict, shown
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.resources.effective_settings import readable_settings
+from node.cli.resources.queues import limit_options
+from node.cli.resources.topics import retention_options
+from node.protocols.rabbitmq_import.report import described_loss
+from quorumq import Client
+from quorumq.policies import POLICY_TARGETS
+from quorumq.v1 import policies_pb2 as pb
+
+R = TypeVar("R", pb.SetPolicyResponse, pb.DeletePolicyResponse)
+
+_COLUMNS = (
+    ("namespace", "namespace"),
+    ("policy", "name"),
+    ("operator", "is_operator"),
+    ("pattern", "pattern"),
+    ("applies to", "target"),
+    ("priority", "priority"),
+    ("settings", "settings"),
+)
+_IMPACT_COLUMNS = (
+    ("queue", "queue"),
+    ("topic", "topic"),
+    ("subscription", "subscription"),
+    ("deleted", "deleted_messages"),
+    ("size", "deleted_bytes"),
+    ("dead-lettered", "dead_lettered_messages"),
+    ("expires", "expires"),
+    ("incomplete", "is_incomplete"),
+    ("because of", "settings"),
+)
+
+_identity = options(
+    click.argument("name", shell_complete=complete_policy),
+    namespace_option,
+    click.option(
+        "--operator",
+        "is_operator",
+        is_flag=True,
+        help="An operator policy, whose limits no queue or policy can exceed.",
+    ),
+)
+_safeguards = options(
+    click.option("--dry-run", is_flag=True, help="Show the impact, but change nothing."),
+    yes_option,
+)
+
+
+@click.group("policy", cls=CommandGroup)
+def command() -> None:
+    """Set, list, describe and delete policies.
+
+    A policy gives settings to the present and future queues, topics and exchanges whose names match
+    its pattern. Of the matching policies, only the one with the highest priority applies.
+    """
+
+
+@command.command("set")
+@_identity
+@click.option(
+    "--pattern",
+    required=True,
+    metavar="REGEX",
+    help="A regular expression that may match any part of a name. '' matches all names.",
+)
+@click.option(
+    "--apply-to",
+    type=click.Choice(list(POLICY_TARGETS)),
+    default="all",
+    show_default=True,
+    help="The kind of resources that it matches.",
+)
+@click.option(
+    "--priority",
+    type=click.IntRange(-(1 << 31), (1 << 31) - 1),
+    default=0,
+    help="The matching policy with the highest priority applies. Default: 0.",
+)
+@limit_options
+@click.option(
+    "--dead-letter-queue",
+    shell_complete=complete_queue,
+    help="Queue for dead letters: the default exchange with this routing key.",
+)
+@click.option(
+    "--retry-delay",
+    "retry_delay_ms",
+    type=Milliseconds(0),
+    help="Delay after the first failed delivery. It doubles with each further one.",
+)
+@click.option(
+    "--retry-delay-max", "retry_delay_ms_max", type=Milliseconds(0), help="Longest retry delay."
+)
+@retention_options
+@click.option(
+    "--alternate-exchange",
+    shell_complete=complete_exchange,
+    help="Exchange for messages that match no binding of an exchange.",
+)
+@_safeguards
+def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given: Any) -> None:
+    """Create a policy, or replace it as a whole. Asks first if that would delete data."""
+    if dead_letter_queue is not None:
+        route = {"dead_letter_exchange": "", "dead_letter_routing_key": dead_letter_queue}
+        if not dead_letter_queue:
+            raise click.BadParameter("the name is empty", param_hint="--dead-letter-queue")
+        if any(given[name] is not None for name in route):
+            raise click.UsageError(
+                "--dead-letter-queue cannot be used with --dead-letter-exchange or"
+                " --dead-letter-routing-key"
+            )
+        given |= route
+    settings = {name: given.pop(name) for name in pb.PolicySettings.DESCRIPTOR.fields_by_name}
+    given |= settings_given(pb.PolicySettings, (), settings)
+
+    response = _change(
+        lambda client, **how: client.policies.set_policy(**given, **how), dry_run=dry_run, yes=yes
+    )
+    if (output := current_output()).form == "table":
+        _show(response.policy, output)
+    _conclude(response, output, dry_run=dry_run)
+
+
+@command.command("list")
+@listed_namespace_option
+def list_policies(namespace: str | None) -> None:
+    """List policies and operator policies."""
+    found = run(lambda client: client.policies.list_policies(namespace=namespace))
+    output = current_output()
+    output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], _COLUMNS)
+
+
+@command.command("describe")
+@_identity
+def describe(name: str, namespace: str, is_operator: bool) -> None:
+    """Show a policy."""
+    for policy in run(lambda client: client.policies.list_policies(namespace=namespace)):
+        if (policy.name, policy.is_operator) == (name, is_operator):
+            _show(policy, current_output())
+            return
+    raise _not_found(name, namespace, is_operator)
+
+
+@command.command("delete")
+@_identity
+@_safeguards
+def delete(dry_run: bool, yes: bool, **named: Any) -> None:
+    """Delete a policy. Asks first if what applies in its place would delete data."""
+    response = _change(
+        lambda client, **how: client.policies.delete_policy(**named, **how),
+        dry_run=dry_run,
+        yes=yes,
+    )
+    if not response.existed:
+        raise _not_found(**named)
+    _conclude(response, current_output(), dry_run=dry_run)
+
+
+def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R:
+    """Returns the result of a validation, after making the change unless it is a dry run."""
+
+    def validate(client: Client) -> Awaitable[R]:
+        return call(client, validate_only=True)
+
+    checked = run(validate)
+    impact = checked.impact
+    for warning in impact.warnings:
+        failures.warn(shown(warning))
+    if dry_run:
+        return checked
+    if impact.may_delete_data:
+        if not yes:
+            with redirect_stdout(sys.stderr):
+                _print_losses(impact)
+        loss = described_loss(impact)
+        confirm(yes, f"a change that {loss}", f"This change {loss}. Continue?")
+    # A change that was harmless a moment ago is checked again.
+    run(lambda client: call(client, allow_data_loss=yes or impact.may_delete_data), changes=True)
+    return checked
+
+
+def _conclude(response: R, output: Output, *, dry_run: bool) -> None:
+    if output.form != "table":
+        output.one({"dry_run": dry_run, **as_dict(response)})
+        return
+    impact = response.impact
+    counts = impact.changed_queues, impact.changed_topics, impact.changed_exchanges
+    print("Settings change for {:,} queues, {:,} topics and {:,} exchanges.".format(*counts))
+    _print_losses(impact)
+    if impact.may_delete_data:
+        print(f"This change {described_loss(impact)}.")
+    if dry_run:
+        print("This was a dry run. Nothing was changed.")
+
+
+def _print_losses(impact: pb.PolicyImpact) -> None:
+    rows = [
+        as_dict(one) | ({"topic": None, "subscription": None} if one.queue else {})
+        for one in impact.resources
+    ]
+    if rows:
+        used = [column for column in _IMPACT_COLUMNS if any(row[column[1]] for row in rows)]
+        Output("table").items(rows, used)
+
+
+def _show(policy: pb.Policy, output: Output) -> None:
+    if output.form != "table":
+        output.one(as_dict(policy))
+        return
+    row = _row(policy)
+    if not policy.ignored_keys_json:
+        del row["ignored_keys_json"]
+    settings = row.pop("settings") or {}
+    output.one(row | settings)
+
+
+def _row(policy: pb.Policy) -> dict[str, Any]:
+    row = as_dict(policy)
+    return row | {
+        "pattern": policy.pattern or "''",
+        "target": row["target"].lower().replace("_", "-"),
+        "settings": readable_settings(policy.settings) or None,
+    }
+
+
+def _not_found(name: str, namespace: str, is_operator: bool) -> failures.CommandFailed:
+    kind = "operator policy" if is_operator else "policy"
+    return failures.CommandFailed("POLICY_NOT_FOUND", f"there is no {kind} {name} in {namespace}")
