@@ -13,7 +13,12 @@ from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.base.work.runners import WorkPace
+from node.store.metadata.policies.matching import policies_of
+from node.store.metadata.policies.precedence import OPERATOR, POLICY, RETENTION_FIELDS
+from node.store.metadata.policies.subjects import topic_subject
+from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
+from node.store.metadata.topics.model import Topic
 from node.v1 import definitions_pb2 as own
 
 __all__ = ["DefinitionsApi", "LocalStorage", "kafka_configs_of"]
@@ -44,6 +49,18 @@ class DefinitionsApi:
         self.reassign_replicas = change(
             "ReassignReplicas", service.placement.reassign_replicas, ADMIN_CLUSTER
         )
+
+    def policy_retention(self, topic: Topic) -> dict[str, int]:
+        """Returns the retention settings that policies put in place of the topic's own."""
+        catalog = self._admission.catalog
+        if not (policies := policies_of(catalog)).sets(*RETENTION_FIELDS):
+            return {}
+        subject = topic_subject(catalog, topic)
+        return {
+            name: one.value
+            for name, one in topic_values(topic, subject, policies.matching(subject)).items()
+            if name in RETENTION_FIELDS and one.source in (POLICY, OPERATOR)
+        }
 
     async def require_cluster_admin(self, operation: str, context: RequestContext) -> None:
         """Raises RequestRefused unless the caller administers the cluster."""

@@ -64,7 +64,8 @@ class ConfigRequests(KafkaModule):
         if asked.resource_type == _TOPIC:
             if isinstance(topic := topics[asked.resource_name], RequestRefused):
                 raise topic
-            shown = TopicConfigs.of(topic).shown(topic.replication_factor)
+            configs = TopicConfigs.of(topic, self._definitions.policy_retention(topic))
+            shown = configs.shown(topic.replication_factor)
         else:
             self._check_broker(asked)
             factor = max(1, min(REPLICATION_FACTOR, len(self._topology.active_nodes())))
@@ -108,7 +109,7 @@ class ConfigRequests(KafkaModule):
             # Compared with outdated settings, a change could look as if it had been made already.
             await self._topology.await_current(call.context)
             topic = await find_topic(self._topology, call, asked.resource_name)
-            old = TopicConfigs.of(topic)
+            old = TopicConfigs.of(topic, self._definitions.policy_retention(topic))
             new = old.changed(changes(asked.configs, old), topic.replication_factor)
             request = _configure_request(topic, old, new)
             request.validate_only = validate_only
@@ -177,9 +178,14 @@ def _replacements(configs: list[Any], old: TopicConfigs | None) -> dict[str, str
     """AlterConfigs resets the configs that it does not give.
 
     Settings that were never made stay unset, or a native topic would get seven days of retention.
+    Where a policy hides the topic's own value, a client that writes back what it has read keeps it.
     """
     reset = old.overrides() if old else ()
-    return {**dict.fromkeys(reset), **{one.name: one.value for one in configs}}
+    changes = {**dict.fromkeys(reset), **{one.name: one.value for one in configs}}
+    for name, value in old.imposed.items() if old else ():
+        if changes.get(name) in (None, value):
+            changes.pop(name, None)
+    return changes
 
 
 def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:

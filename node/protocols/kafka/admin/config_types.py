@@ -36,6 +36,7 @@ class ConfigSource(IntEnum):
     """Numbers the origins of a value as DescribeConfigs does."""
 
     TOPIC = 1
+    POLICY = 3  # To Kafka, this is a dynamic default of the whole cluster.
     NODE_SETTING = 4
     DEFAULT = 5
 

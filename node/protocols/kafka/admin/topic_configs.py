@@ -46,12 +46,17 @@ class TopicConfigs:
 
     settings: pb.TopicConfig
     given: Mapping[str, str] = field(default_factory=dict)
+    imposed: Mapping[str, str] = field(default_factory=dict)  # by the broker's policies
 
     @classmethod
-    def of(cls, topic: Topic) -> TopicConfigs:
+    def of(cls, topic: Topic, by_policy: Mapping[str, int] | None = None) -> TopicConfigs:
+        """`by_policy` has the settings that policies put in place of the topic's own."""
         settings = pb.TopicConfig.FromString(topic.settings)
         stored = kafka_configs_of(topic.settings)
-        return cls(settings, {n: v for n, v in stored.items() if _agrees(settings, stored, n)})
+        given = {name: value for name, value in stored.items() if _agrees(settings, stored, name)}
+        limits = by_policy or {}
+        imposed = {name: str(limits[one] or -1) for name, one in _FIELDS.items() if one in limits}
+        return cls(settings, given, imposed)
 
     def stored(self) -> list[KafkaConfig]:
         return [KafkaConfig(name=name, value=value) for name, value in self.given.items()]
@@ -80,6 +85,8 @@ class TopicConfigs:
         if IN_SYNC not in overrides:
             values[IN_SYNC] = str(replication_factor // 2 + 1)
         sources = dict.fromkeys(overrides, ConfigSource.TOPIC)
+        sources |= dict.fromkeys(self.imposed, ConfigSource.POLICY)
+        values |= self.imposed
         return [
             ShownConfig(name, v, TOPIC_CONFIGS[name].type, sources.get(name, ConfigSource.DEFAULT))
             for name, v in sorted(values.items())
