@@ -20,6 +20,7 @@ import { NodeView } from "./views/node.js";
 import { Nodes } from "./views/nodes.js";
 import { Operations } from "./views/operations.js";
 import { Overview } from "./views/overview.js";
+import { Policies } from "./views/policies.js";
 import { Protocols } from "./views/protocols.js";
 import { Queue } from "./views/queue.js";
 import { Queues } from "./views/queues.js";
@@ -69,6 +70,7 @@ const SECTIONS = [
     // Links of earlier releases lead to the queues through a tab of this view.
     view: ([tab]) => (tab === "queues" ? html`<${Queues} />` : html`<${Routing} tab=${tab} />`),
   },
+  { id: "policies", label: "Policies", view: () => html`<${Policies} />` },
   { id: "schedules", label: "Schedules", view: () => html`<${Schedules} />` },
   {
     id: "dead-letters",

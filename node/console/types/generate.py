@@ -43,7 +43,8 @@ _SCALARS = {
 
 def _field(field: Any) -> str:
     if field.message_type and field.message_type.GetOptions().map_entry:
-        return f"{field.name}: {{ [name: string]: number }};"
+        enum = field.message_type.fields_by_name["value"].enum_type
+        return f"{field.name}: {{ [name: string]: {enum.name if enum else 'number'} }};"
     named = field.message_type or field.enum_type
     kind = named.name if named else _SCALARS.get(field.type, "number")
     if kind == "FieldMask":

@@ -64,6 +64,13 @@ export const QUEUE_FIELDS = [
     advanced: true,
   },
   {
+    name: "ack_timeout_ms",
+    label: "Acknowledgement timeout",
+    type: "duration",
+    placeholder: "Unlimited",
+    advanced: true,
+  },
+  {
     name: "selector",
     label: "Selector",
     placeholder: "All messages",

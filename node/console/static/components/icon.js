@@ -15,6 +15,7 @@ const PATHS = {
   routing:
     "M3 12h18M9 12c4 0 3-7 7-7h5M9 12c4 0 3 7 7 7h5M19 3l2 2-2 2M19 10l2 2-2 2M19 17l2 2-2 2",
   "dead-letters": "M12 19H3V5h18v7M3 6l9 7 9-7M16 16l5 5M21 16l-5 5",
+  policies: "M4 7h9M17 7h3M4 17h3M11 17h9M13 5h4v4h-4zM7 15h4v4H7z",
   schedules: `${CIRCLE}M12 7v5l3.5 2`,
   trace: "M6 3v3M6 10v4M6 18v3M4 6h4v4H4zM4 14h4v4H4zM12 8h8M12 16h6",
   transactions: "M8 4H4v16h4M16 4h4v16h-4M8.5 12l2.5 3 4.5-6",

@@ -115,6 +115,15 @@ export function schedules(rpc, body, signal) {
   return request("POST", `schedules/${rpc}`, body, signal);
 }
 
+/** @template {keyof Api.PolicyService} K
+ * @param {K} rpc
+ * @param {Sparse<Api.PolicyService[K][0]>} body
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.PolicyService[K][1]>} */
+export function policies(rpc, body, signal) {
+  return request("POST", `policies/${rpc}`, body, signal);
+}
+
 /** Fetches the pages of a list until it ends or has at least `limit` items.
  * @param {(paging: {page_size: number, page_token: string}) => Promise<any>} fetchPage
  * @param {string} field The field of a page that holds its items.

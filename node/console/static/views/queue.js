@@ -5,6 +5,7 @@ import { publishRecord } from "../actions/publish.js";
 import { deleteQueue, purgeQueue, QUEUE_FIELDS } from "../actions/queues.js";
 import { seekSubscription } from "../actions/seek.js";
 import { editSubscription, SUBSCRIPTION_FIELDS } from "../actions/subscriptions.js";
+import { effectiveSettings } from "../components/effective-settings.js";
 import { countOrUnknown, figure } from "../components/figures.js";
 import {
   badge,
@@ -210,9 +211,9 @@ function bindings({ namespace, name, topic }) {
   return card("Bindings", list, topic && create);
 }
 
-/** Lists the settings in effect that differ from the defaults.
+/** Lists the settings in effect, and the queue's own that differ from the defaults.
  * @param {Api.QueueInfo} queue */
-function settings({ config, policy }) {
+function settings({ namespace, name: queue, config, policy }) {
   if (!config) return notice("warning", "The settings are unknown: the node does not answer.");
   const entries = QUEUE_FIELDS.map(({ name, label, type, options }) => {
     /** An empty selector is no selector, whereas an empty exchange or routing key is a name.
@@ -230,5 +231,8 @@ function settings({ config, policy }) {
     const text = isQuantity ? exactQuantity(value, type) : (options?.[value] ?? value);
     return [label, `${text === "" ? blank : text}${origin}`];
   });
-  return card("Queue settings", facts(Object.fromEntries(entries)));
+  return [
+    effectiveSettings({ namespace, queue }),
+    card("Queue settings", facts(Object.fromEntries(entries))),
+  ];
 }

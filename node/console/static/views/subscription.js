@@ -7,6 +7,7 @@ import {
   SUBSCRIPTION_FIELDS,
 } from "../actions/subscriptions.js";
 import { chart } from "../components/chart.js";
+import { effectiveSettings } from "../components/effective-settings.js";
 import { countOrUnknown, figure } from "../components/figures.js";
 import { overTime } from "../components/history.js";
 import { badge, button, card, knownTab, link, Page, tabs, tiles } from "../components/page.js";
@@ -114,7 +115,11 @@ export function subscriptionTab(tab, subscription) {
     consumers: () => html`<${Consumers} subscription=${subscription} />`,
     leases: () => html`<${Leases} subscription=${subscription} />`,
     partitions: () => html`<${Partitions} topic=${subscription.topic} name=${subscription.name} />`,
-    settings: () => card("", settingsTable(SUBSCRIPTION_FIELDS, subscription.config)),
+    settings: () => [
+      subscription.config.kind === QUEUE &&
+        effectiveSettings({ topic: subscription.topic, subscription: subscription.name }),
+      card("", settingsTable(SUBSCRIPTION_FIELDS, subscription.config)),
+    ],
   };
   return contents[tab]?.();
 }

@@ -2,6 +2,7 @@ import { publishRecord } from "../actions/publish.js";
 import { createSubscription } from "../actions/subscriptions.js";
 import { addPartitions, deleteTopic, editTopic, TOPIC_FIELDS } from "../actions/topics.js";
 import { chart } from "../components/chart.js";
+import { effectiveSettings, useEffectiveSettings } from "../components/effective-settings.js";
 import { figure } from "../components/figures.js";
 import { overTime } from "../components/history.js";
 import { button, card, knownTab, Page, tabs, tiles } from "../components/page.js";
@@ -78,11 +79,12 @@ export function Topic({ name, tab: wanted }) {
       allowed: can("PRODUCE", name),
     }),
   ];
+  const effective = useEffectiveSettings(topic && { topic: name }).data?.settings;
   const planned = topic?.pending_replication_factor;
   const pending = planned ? `, ${planned} when the cluster has grown` : "";
   const summary =
     topic &&
-    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · Retention ${retentionText(topic.config)}`;
+    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · Retention ${retentionText({ ...topic.config, ...effective })}`;
   return html`<${Page} title=${shortName(name)} parents=${[["Topics", href(["topics"])]]}
     badges=${figures && topicStatus(figures)} summary=${summary} actions=${actions}>
     ${loaded(query, ({ config }) => {
@@ -91,7 +93,10 @@ export function Topic({ name, tab: wanted }) {
         records: () => html`<${TopicRecords} ...${props} />`,
         partitions: () => html`<${TopicPartitions} ...${props} />`,
         producers: () => html`<${TopicProducers} ...${props} />`,
-        settings: () => card("", settingsTable(TOPIC_FIELDS, config)),
+        settings: () => [
+          effectiveSettings({ topic: name }),
+          card("", settingsTable(TOPIC_FIELDS, config)),
+        ],
       }[tab];
       return [
         withheldNotice(samples.data),

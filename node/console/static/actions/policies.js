@@ -1,0 +1,219 @@
+// Creates, edits and deletes policies. A change that would delete data shows its impact first.
+
+import { openForm } from "../components/form.js";
+import { policies } from "../lib/api.js";
+import { count, exactQuantity, plural, shortName, size, subscriptionLabel } from "../lib/format.js";
+import { html } from "../lib/ui.js";
+import { NAMESPACE } from "./exchanges.js";
+import { QUEUE_FIELDS } from "./queues.js";
+import { SUBSCRIPTION_FIELDS } from "./subscriptions.js";
+import { TOPIC_FIELDS } from "./topics.js";
+
+/** @import { Field, Values } from "../components/form.js" */
+
+/** @type {Record<string, string>} */
+export const TARGETS = {
+  POLICY_TARGET_ALL: "Everything",
+  POLICY_TARGET_QUEUES: "Queues",
+  POLICY_TARGET_TOPICS: "Topics",
+  POLICY_TARGET_EXCHANGES: "Exchanges",
+  POLICY_TARGET_CLASSIC_QUEUES: "Classic queues",
+  POLICY_TARGET_QUORUM_QUEUES: "Quorum queues",
+};
+const NO_OVERFLOW = "QUEUE_OVERFLOW_UNSPECIFIED";
+const RESOURCES_SHOWN = 10;
+
+/** @type {Field[]} */
+const KNOWN_FIELDS = [
+  ...QUEUE_FIELDS,
+  ...SUBSCRIPTION_FIELDS,
+  ...TOPIC_FIELDS,
+  { name: "replication_factor", label: "Replicas", type: "integer" },
+  { name: "alternate_exchange", label: "Alternate exchange" },
+];
+
+/** @type {Field[]} */
+export const POLICY_SETTINGS = [
+  "message_ttl_ms length_max length_bytes_max overflow dead_letter_exchange",
+  "dead_letter_routing_key delivery_limit retry_delay_ms retry_delay_ms_max ack_timeout_ms",
+  "idle_expiry_ms retention_ms retention_bytes replication_factor alternate_exchange",
+]
+  .flatMap((names) => names.split(" "))
+  .map((name) => {
+    const { label = name, type, options } = KNOWN_FIELDS.find((it) => it.name === name) ?? {};
+    return { name, label, type, options: options && { ...options, [NO_OVERFLOW]: "Not set" } };
+  });
+
+/** @type {Field[]} */
+const IDENTITY_FIELDS = [
+  { name: "name", label: "Name", required: true },
+  NAMESPACE,
+  {
+    name: "is_operator",
+    label: "Operator policy",
+    type: "switch",
+    help: "No queue or policy can exceed its limits.",
+  },
+];
+
+/** @type {Field[]} */
+const FIELDS = [
+  {
+    name: "pattern",
+    label: "Pattern",
+    placeholder: "All names",
+    help: "A regular expression, which may match any part of a name.",
+  },
+  { name: "target", label: "Applies to", options: TARGETS },
+  {
+    name: "priority",
+    label: "Priority",
+    placeholder: "0",
+    help: "Only the matching policy with the highest priority applies.",
+  },
+  ...POLICY_SETTINGS,
+  {
+    name: "dead_letter_queue",
+    label: "Dead-letter queue",
+    help: "In place of a dead-letter exchange and routing key.",
+  },
+];
+
+/** @param {Field} field
+ * @param {Values} settings */
+export function settingText({ name, type, options }, settings) {
+  const value = settings[name];
+  if (value === "") return name.endsWith("exchange") ? "The default exchange" : "Empty";
+  if (value === 0 && name.startsWith("retention")) return "No limit";
+  if (type === "size" || type === "duration") return exactQuantity(value, type);
+  return type === "integer" ? count(value) : (options?.[value] ?? value);
+}
+
+export function createPolicy() {
+  openForm({
+    title: "Create policy",
+    fields: [...IDENTITY_FIELDS, ...FIELDS],
+    submit: "Create",
+    run: ({ name, namespace, is_operator, ...values }) =>
+      save({ name, namespace, is_operator, ...policyOf(values, {}) }, true),
+  });
+}
+
+/** @param {Api.Policy} policy */
+export function editPolicy(policy) {
+  /** @type {Values} */
+  const initial = { ...policy, ...policy.settings };
+  if (initial.dead_letter_exchange === "" && initial.dead_letter_routing_key) {
+    initial.dead_letter_queue = initial.dead_letter_routing_key;
+    initial.dead_letter_exchange = undefined;
+    initial.dead_letter_routing_key = undefined;
+  }
+  openForm({
+    title: `Edit ${policy.name}`,
+    fields: FIELDS,
+    initial,
+    submit: "Save",
+    run: (values) => save({ ...policy, ...policyOf(values, initial) }, false),
+  });
+}
+
+/** @param {Api.Policy} policy */
+export function deletePolicy({ name, namespace, is_operator }) {
+  /** @type {Change} */
+  const change = (how) => policies("DeletePolicy", { name, namespace, is_operator, ...how });
+  openForm({
+    title: `Delete ${name}`,
+    explanation: "Its queues, topics and exchanges get the next matching policy, if there is one.",
+    submit: "Delete",
+    danger: true,
+    async run() {
+      const { impact } = await change({ validate_only: true });
+      return applyOrAsk(change, impact, name, `Deleted ${name}.`);
+    },
+  });
+}
+
+/** @param {Values} entered
+ * @param {Values} before */
+function policyOf(entered, before) {
+  // A field cannot show the spaces around a text, or that an empty name is set.
+  const kept = Object.entries(before).filter(
+    ([name, old]) =>
+      name in entered && typeof old === "string" && old.trim() === (entered[name] ?? ""),
+  );
+  /** @type {Values} */
+  const values = { ...entered, ...Object.fromEntries(kept) };
+  const { pattern = "", target, priority = "0", dead_letter_queue, ...settings } = values;
+  if (!/^-?\d+$/.test(priority)) throw new Error("Priority must be a whole number.");
+  if (settings.overflow === NO_OVERFLOW) settings.overflow = undefined;
+  if (dead_letter_queue) {
+    if (settings.dead_letter_exchange || settings.dead_letter_routing_key) {
+      throw new Error("Give either a dead-letter queue, or an exchange and a routing key.");
+    }
+    settings.dead_letter_exchange = "";
+    settings.dead_letter_routing_key = dead_letter_queue;
+  }
+  return { pattern, target, priority: Number(priority), settings };
+}
+
+/** @param {Values} policy
+ * @param {boolean} isNew */
+async function save(policy, isNew) {
+  /** @type {Change} */
+  const change = (how) => policies("SetPolicy", { policy, ...how });
+  const { existed, impact } = await change({ validate_only: true });
+  if (isNew && existed) throw new Error(`There is already a policy ${policy.name}.`);
+  return applyOrAsk(change, impact, policy.name, `Saved ${policy.name}.`);
+}
+
+/** @typedef {(how: {validate_only?: boolean, allow_data_loss?: boolean}) =>
+ *   Promise<{existed: boolean, impact?: Api.PolicyImpact}>} Change */
+
+/** @param {Change} change
+ * @param {Api.PolicyImpact | undefined} impact
+ * @param {string} name
+ * @param {string} success */
+async function applyOrAsk(change, impact, name, success) {
+  const deletes = impact?.may_delete_data;
+  async function run() {
+    await change({ allow_data_loss: deletes });
+    return success;
+  }
+  if (!impact || !(deletes || impact.warnings.length || impact.resources.length)) return run();
+  openForm({
+    title: deletes ? "This change deletes data" : "Check this change",
+    explanation: impactLines(impact).map((line) => html`${line}<br />`),
+    confirmName: deletes ? name : undefined,
+    submit: "Apply",
+    danger: deletes,
+    run,
+  });
+  return undefined;
+}
+
+/** @param {Api.PolicyImpact} impact */
+function impactLines(impact) {
+  const { deleted_messages, deleted_bytes, expiring_queues, resources, warnings } = impact;
+  const total = `In all, it deletes ${plural(deleted_messages, "message")} (about ${size(deleted_bytes)})`;
+  const expiring = expiring_queues ? ` and lets ${plural(expiring_queues, "queue")} expire` : "";
+  return [
+    html`<strong>${total}${expiring}.</strong>`,
+    ...resources.slice(0, RESOURCES_SHOWN).map(lossText),
+    ...(resources.length > RESOURCES_SHOWN ? ["More queues or topics are affected."] : []),
+    ...warnings.map((warning) => `Warning: ${warning}.`),
+  ];
+}
+
+/** @param {Api.ResourceImpact} it */
+function lossText(it) {
+  const stored = it.subscription
+    ? subscriptionLabel(it.topic, it.subscription)
+    : shortName(it.topic);
+  const parts = [
+    it.deleted_messages && `${plural(it.deleted_messages, "message")} deleted`,
+    it.dead_lettered_messages && `${plural(it.dead_lettered_messages, "message")} dead-lettered`,
+    it.expires && "expires unless it is used",
+    it.is_incomplete && "does not answer, so more may be lost",
+  ];
+  return `${it.queue || stored}: ${parts.filter(Boolean).join(", ")}`;
+}
