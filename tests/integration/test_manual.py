@@ -97,6 +97,7 @@ async def test_readme_example(cluster: LocalCluster, tmp_path: Path) -> None:
         "guides/queues",
         "guides/selectors",
         "guides/streams",
+        pytest.param("guides/policies", marks=pytest.mark.longer),
         pytest.param("guides/schedules", marks=pytest.mark.longer),
         pytest.param("guides/transactions", marks=pytest.mark.longer),
         "clients/python",
