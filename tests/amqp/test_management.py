@@ -146,7 +146,7 @@ async def test_exported_definitions_recreate_the_topology(api, name) -> None:
     }
     assert await api.status("POST", f"definitions/{name}", given) == 204
     queue = await api.get(f"queues/{name}/q.(1)")
-    assert queue["effective_policy_definition"] == {"message-ttl": 5}
+    assert queue["effective_policy_definition"] == given["policies"][0]["definition"]
     policy = await api.get(f"policies/{name}/{segment(queue['policy'])}")
     assert policy["pattern"] == r"^(?!amq\.)"
     await api.send("PUT", f"operator-policies/{name}/cap", rules({"max-length": 9}))
