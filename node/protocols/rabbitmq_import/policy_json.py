@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from cluster.controller.model import REPLICATION_FACTOR_MAX
+from node.api.topics.topology import REPLICATION_FACTOR_MAX
 from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions

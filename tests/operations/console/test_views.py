@@ -27,6 +27,7 @@ VIEWS = {
     "topic-settings": ("topics/orders/settings", "retention_ms"),
     "subscriptions": ("subscriptions", "No consumers"),
     "subscription": ("subscriptions/orders/analytics", "has no consumers"),
+    "subscription-settings": ("subscriptions/orders/billing/settings", "1 minDefault"),
     "unsettled": ("subscriptions/orders/analytics/records", "customer-"),
     "consumers": ("subscriptions/orders/billing/consumers", "billing-7f9c"),
     "leases": ("subscriptions/orders/billing/leases", "With the session"),

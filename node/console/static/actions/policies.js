@@ -197,7 +197,7 @@ function impactLines(impact) {
   const total = `In all, it deletes ${plural(deleted_messages, "message")} (about ${size(deleted_bytes)})`;
   const expiring = expiring_queues ? ` and lets ${plural(expiring_queues, "queue")} expire` : "";
   return [
-    html`<strong>${total}${expiring}.</strong>`,
+    ...(deleted_messages || expiring_queues ? [html`<strong>${total}${expiring}.</strong>`] : []),
     ...resources.slice(0, RESOURCES_SHOWN).map(lossText),
     ...(resources.length > RESOURCES_SHOWN ? ["More queues or topics are affected."] : []),
     ...warnings.map((warning) => `Warning: ${warning}.`),

@@ -45,7 +45,7 @@ const COLUMNS = [
   { label: "Pattern", kind: "wide", cell: (it) => (it.pattern ? code(it.pattern) : "All names") },
   { label: "Applies to", cell: (it) => TARGETS[it.target] },
   numeric("Priority", (it) => it.priority),
-  { label: "Settings", kind: "wide", cell: settingLines },
+  { label: "Settings", cell: settingLines },
   { label: "Actions", kind: "actions", cell: actions },
 ];
 
