@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from cluster import features
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
+from node.delivery.queue.leader.lifetime import is_only_partition
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.lease_ahead import (
     PROMPT_S,
@@ -250,9 +251,13 @@ class LeaseReserves(LeaderPart):
         return pb.SettleRequest(returned=returned, undelivered=range(len(returned) // 5))
 
     def _is_contested(self) -> bool:
-        """Returns whether other records or other consumers must be served first."""
+        """Returns whether other records or other consumers must be served first.
+
+        No supply report shows reserved records, so other partitions would overtake urgent ones.
+        """
         return bool(
             self._isolation.is_active
+            or (self._scheduler.supply.priority and not is_only_partition(self._store))
             or self._consumers.selector.priority_min
             or self._consumers.active_session_id
         )
