@@ -47,6 +47,7 @@ from quorumq.errors import QuorumqError as QuorumqError
 from quorumq.offsets import Start as Start
 from quorumq.offsets import Time as Time
 from quorumq.opening import OpenedPartition as OpenedPartition
+from quorumq.policies import Policies as Policies
 from quorumq.producer import Producer as Producer
 from quorumq.pulling import PulledRecord as PulledRecord
 from quorumq.read_batch import ReadBatch as ReadBatch
