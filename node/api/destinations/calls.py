@@ -49,9 +49,14 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.service import RoutingCore
-from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE, holding_key, holding_topic
+from node.store.metadata.holding_queues import (
+    HOLDING_ATTRIBUTE,
+    HOLDING_EXCHANGE,
+    holding_key,
+    holding_topic,
+)
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.routing.model import DEFAULT_EXCHANGE, RESERVED_PREFIX
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.queue_settings import check_config, subscription_config_of
@@ -635,8 +640,7 @@ def _queue_spec(
 
 
 def _holding_spec(topic: Topic) -> QueueSpec:
-    """Names an exchange that cannot exist, only so that due records become dead letters."""
-    policy = QueueConfig(length_max=0, dead_letter_exchange=f"{RESERVED_PREFIX}delayed")
+    policy = QueueConfig(length_max=0, dead_letter_exchange=HOLDING_EXCHANGE)
     storage = pb.TopicConfig()
     storage.CopyFrom(_STORAGE)
     if topic.replication_factor > REPLICATION_FACTOR:

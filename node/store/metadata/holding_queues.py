@@ -19,6 +19,8 @@ from node.v1.objects_pb2 import QueueDefinition
 
 HOLDING_SUFFIX = "__delayed"
 HOLDING_ATTRIBUTE = "holds for"
+# No exchange can have this name. Having one makes due records dead letters instead of dropping them.
+HOLDING_EXCHANGE = "amq.delayed"
 _KEPT_CHARACTERS = 120
 
 
