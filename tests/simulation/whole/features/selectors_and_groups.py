@@ -27,6 +27,7 @@ _CLOSABLE = (b"r3", b"b2")
 _SELECTORS = {
     "color = 'red'": {"red"},
     "color LIKE 'b%'": {"blue"},
+    "color IN ('blue', 'green')": {"blue"},  # It shares the equality index with the first.
     "color <> 'grey'": {"red", "blue"},
 }
 _COLORS = {"red", "blue", "grey"}
