@@ -70,7 +70,7 @@ def test_records_leased_ahead_are_never_hidden_counted_or_reordered():
 @pytest.mark.longer
 def test_nothing_is_leased_ahead_where_a_setting_would_notice():
     async def scenario(cluster):
-        values = {"x-max-priority": 100, "x-max-length": 100, "x-delivery-limit": 0}
+        values = {"x-message-ttl": 999, "x-max-length": 100, "x-delivery-limit": 0}
         for argument, value in values.items():
             worker, remote = await cluster.channel(1), await cluster.channel(2)
             await fill(worker, argument, 60, arguments={argument: value})

@@ -89,7 +89,7 @@ def test_a_key_alone_makes_no_group(is_transient):
 def test_a_new_leader_finds_the_owner_before_it_leases_from_a_group():
     async def scenario(queue):
         owner = await queue.consumer(41, via=2)
-        for n in range(40):  # These hide the group from the new leader's first look.
+        for _ in range(40):  # These hide the group from the new leader's first look.
             await Declared(queue.cluster, "q").publish(b"-1")
         await send(queue, named(0, "a"), named(1, "a"))
         other = await queue.consumer(via=3)

@@ -48,22 +48,22 @@ async def consumer(queue, prefetch):
     return receiver
 
 
-async def work(receiver, jobs):
+async def work(cluster, receiver, jobs):
     """Acknowledges a message every millisecond, and ends with the next one unsettled."""
     for _ in range(jobs):
         receipts, receiver.unsettled = receiver.unsettled, []
         receiver.consumption.source.settle(receipts, Disposition.ACKNOWLEDGE)
         receiver.consumption.wake()
         await asyncio.sleep(0.001)
-        while not receiver.unsettled:
-            await asyncio.sleep(0.001)
+        if not receiver.unsettled:
+            await cluster.until(lambda: receiver.unsettled, "the next message")
 
 
 async def hurried(queue, messages=600):
     """Returns a consumer with a prefetch of 1 that has worked long enough to be leased ahead."""
     await queue.publish(*(b"%d" % n for n in range(messages)), priority=4)
     receiver = await consumer(queue, 1)
-    await work(receiver, 250)
+    await work(queue.cluster, receiver, 250)
     return receiver
 
 
@@ -127,7 +127,7 @@ def test_records_that_are_leased_ahead_make_way_for_a_more_urgent_one():
         receiver = await hurried(queue)
         assert state_of(queue).leased_records > 8
         await queue.publish(b"1000", priority=5)
-        await work(receiver, 100)
+        await work(queue.cluster, receiver, 100)
         seen = numbers(receiver)
         assert seen.index(1_000) == 251
         assert [n for n in seen if n != 1_000] == list(range(len(seen) - 1))
@@ -141,7 +141,7 @@ def test_records_that_are_leased_ahead_return_when_a_group_appears():
         receiver = await hurried(queue, 350)
         assert state_of(queue).leased_records > 8
         await queue.publish(*(Record(value=b"%d" % n, key=b"a", priority=4) for n in (350, 351)))
-        await work(receiver, 100)
+        await work(queue.cluster, receiver, 100)
         other = await consumer(queue, 5)
         await settle(receiver)
         assert (numbers(receiver), numbers(other)) == (list(range(352)), [])
@@ -156,7 +156,7 @@ def test_nothing_is_leased_ahead_near_the_length_limit():
         assert state_of(queue).leased_records > 8
         await queue.publish(*[b"-1"] * 3_000)
         for _ in range(3):
-            await work(receiver, round(TICK_S * 1_000))
+            await work(queue.cluster, receiver, round(TICK_S * 1_000))
             assert state_of(queue).leased_records <= 2
 
     with_queue(scenario, length_max=5_000)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+from node.base.records.groups import GROUP_HEADER
 from quorumq.records import encoded_header
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.queue_mix.limits import LIMITS
@@ -16,6 +17,8 @@ FEATURES = (
     *("crashes", "slow_jobs", "consumer_priority", "some_partitions", "pulls", "leader_loss"),
     *("resizing", "pauses", "byte_windows", "reconnects", "altering"),
 )
+# These are drawn last, and only where key order does not take their place.
+_UNORDERED_FEATURES = ("groups", "usual_priority")
 
 
 @dataclass(frozen=True)
@@ -53,6 +56,10 @@ class Mix:
         )
         if self.has("filter") or random.random() < 0.9:
             record.key = b"%d" % random.randrange(random.choice([3, 40]))
+        if self.has("groups") and random.random() < 0.3:
+            record.headers.append(encoded_header((GROUP_HEADER, random.choice("ghi"))))
+        if self.has("usual_priority"):
+            record.priority = 4
         if self.has("priority") and random.random() < 0.4:
             record.priority = random.randrange(10)
         if self.has("delay") and random.random() < 0.3:
@@ -78,9 +85,13 @@ def draw_mix(seed: int) -> Mix:
         or name in LIMITS[target].needs
     ]
     others = [name for name in LIMITS if name != target and random.random() < 0.4]
+    partitions = random.choice([1, 2, 3, 5])
+    windows = tuple(random.choices([1, 1, 2, 7, 50], k=random.randint(1, 5)))
+    if "key_order" not in features:
+        features += [name for name in _UNORDERED_FEATURES if random.random() < 0.6]
     return Mix(
         features=tuple(name for name in features if name not in LIMITS[target].excludes),
         limits=(target, *others),
-        partitions=random.choice([1, 2, 3, 5]),
-        windows=tuple(random.choices([1, 1, 2, 7, 50], k=random.randint(1, 5))),
+        partitions=partitions,
+        windows=windows,
     )

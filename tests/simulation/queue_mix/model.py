@@ -28,6 +28,7 @@ class Job:
     is_wanted: bool
     due_at_ms: int = 0
     expires_at_ms: float = math.inf
+    group: bytes | None = None
     was_acknowledged: bool = False
 
 
@@ -38,7 +39,8 @@ def by_offset(rows: Mapping[int, R]) -> dict[int, R]:
 def deliverable(
     queue: Queue, jobs: list[Job], settings: Mapping[str, Any], now_ms: int
 ) -> Iterator[int]:
-    """Yields the offsets that no policy and no documented limit holds back."""
+    """Yields the offsets that no policy and no documented limit holds back. Those of a message
+    group wait for its owner, which the replicated state does not name."""
     if queue.is_backpressured or queue.leased_records >= settings["leased_records_max"]:
         return
     waiting, leased = by_offset(queue.waiting), by_offset(queue.leases)
@@ -52,7 +54,7 @@ def deliverable(
         job, row = jobs[offset], waiting.get(offset)
         if not job.is_wanted or job.due_at_ms > now_ms or (job.key and job.key in blocked):
             continue
-        if job.expires_at_ms <= now_ms:
+        if job.expires_at_ms <= now_ms or job.group is not None:
             continue
         blocked.add(job.key)
         retry_at_ms = row.due_at_ms if row is not None and row.history.delivery_count else 0
@@ -68,3 +70,11 @@ def check_key_order(queue: Queue, jobs: list[Job]) -> None:
     for offset in by_offset(queue.waiting):
         job = jobs[offset]
         assert job.due_at_ms or leased.get(job.key, 0) <= offset, f"{offset} was overtaken"
+
+
+def check_groups(queue: Queue, jobs: list[Job]) -> None:
+    """Checks that one session holds all leased records of a message group."""
+    holders: dict[bytes, int] = {}
+    for offset, lease in by_offset(queue.leases).items():
+        if (group := jobs[offset].group) is not None:
+            assert holders.setdefault(group, lease.session) == lease.session, f"{group!r} is split"

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.tasks import TaskGroup
+from node.base.records.groups import named_group
 from node.partition.queues.queue import Queue
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
@@ -21,7 +22,7 @@ from tests.simulation.consume.test_queue_policies_random import check
 from tests.simulation.queue_mix.limits import LIMITS, scale_down
 from tests.simulation.queue_mix.liveness import LivenessCheck
 from tests.simulation.queue_mix.mix import Mix
-from tests.simulation.queue_mix.model import Job, check_key_order
+from tests.simulation.queue_mix.model import Job, check_groups, check_key_order
 from tests.simulation.queue_mix.workers import PullWorker, StreamWorker, Worker
 from tests.simulation.queue_workers import check_replicas
 from tests.simulation.reading_harness import (
@@ -114,6 +115,7 @@ class _Run:
                 is_wanted=mix.wants(record),
                 due_at_ms=now_ms + record.delay_ms if record.delay_ms else 0,
                 expires_at_ms=now_ms + (record.ttl_ms or math.inf),
+                group=named_group(record),
             )
             for record in records
         ]
@@ -160,6 +162,7 @@ class _Run:
             for queue, jobs in zip(queues, self._jobs, strict=True):
                 check(queue, None)
                 check_key_order(queue, jobs)
+                check_groups(queue, jobs)
             liveness.sample(queues, self._cluster.clock.wall_ms())
 
     def _is_drained(self) -> bool:
