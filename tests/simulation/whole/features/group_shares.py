@@ -11,21 +11,21 @@ from itertools import count
 from quorumq import RecordOptions, methods
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.whole.features.amqp import open_channel
-from tests.simulation.whole.features.stomp import _connected, _is_served
+from tests.simulation.whole.features.stomp import connected, is_served
 
 _QUEUE = "shares"
 _SETTLE_S = 0.3  # for credit to reach the leader, or a message its consumer
 
 
 async def operate(world, random):
-    if world.has_faults or not _is_served(world) or random.random() < 0.5:
+    if world.has_faults or not is_served(world) or random.random() < 0.5:
         return
     config = {"priority_max": random.choice([None, 9])}
     request = DeclareQueueRequest(name=_QUEUE, config=config)
     await world.client.connection.call(methods.DECLARE_QUEUE, request, timeout_s=30)
     epoch = await _leader_epoch(world)
     async with AsyncExitStack() as stack:
-        stomp = await stack.enter_async_context(_connected(world, random))
+        stomp = await stack.enter_async_context(connected(world, random))
         channels, owners, names = [], {}, (f"g{n}" for n in count())
         for joining in (2, 1):  # The late consumer gets all new groups until it has caught up.
             for _ in range(joining):

@@ -1,7 +1,8 @@
 """Works off a queue with message groups through consumers with selectors, beside the other traffic.
 
 The queue has its own ledger, because no consumer takes its grey records. All records of a group
-have one color and priority, so their order is fixed.
+have one color, so the order of those with one priority is fixed. If the queue lacks the setting
+`message_groups`, a header names the group, and other records have keys that mean nothing.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ class _Message:
     key: bytes | None
     color: str
     closes: bool
+    priority: int
     position: tuple | None = None  # partition and offset, once it is confirmed
     acked_at: float = NEVER  # when an acknowledgement was first sent
 
@@ -54,6 +56,7 @@ class _Client:
 @dataclass
 class _Run:
     world: object
+    groups_by_key: bool
     messages: dict = field(default_factory=dict)  # by value
     deliveries: list = field(default_factory=list)  # time, client, value
 
@@ -75,8 +78,8 @@ class _Run:
 async def operate(world, random):
     if random.random() < 0.6:
         return
-    run, admin = _Run(world), world.client.admin
-    config = {"message_groups": True, "priority_max": random.choice([None, 9])}
+    run, admin = _Run(world, groups_by_key=random.random() < 0.5), world.client.admin
+    config = {"message_groups": run.groups_by_key, "priority_max": random.choice([None, 9])}
     try:
         request = DeclareQueueRequest(name=_QUEUE, config=config)
         await world.client.connection.call(methods.DECLARE_QUEUE, request, timeout_s=30)
@@ -120,10 +123,13 @@ async def _produce(run, random):
     async def send(producer):
         key = random.choice([None, None, *_GROUPS])
         color = _GROUPS.get(key) or random.choice(sorted(_COLORS))
-        message = _Message(key, color, closes=key in _CLOSABLE and random.random() < 0.3)
+        priority = random.choice([0, 3]) if key in (None, b"b1") else 3 * (key == b"r2")
+        message = _Message(key, color, key in _CLOSABLE and random.random() < 0.3, priority)
         run.messages[value := b"s%d" % len(run.messages)] = message
         headers = {"color": color, **({"JMSXGroupSeq": "-1"} if message.closes else {})}
-        priority = random.choice([0, 3]) if key is None else 3 * (key == b"r2")
+        if not run.groups_by_key:
+            headers |= {"JMSXGroupID": key.decode()} if key else {}
+            key = key or random.choice([None, *_GROUPS])
         with world.tolerating(QuorumqError):
             stored = await producer.send_and_wait(
                 value, key=key, headers=headers, options=RecordOptions(priority=priority)
@@ -254,7 +260,7 @@ async def _drain(run):
         # The groups of an added partition wait until the older one is finished.
         is_held = any(left[value].partition == 0 for value in grey)
         held = {
-            value for value, one in left.items() if is_held and one.partition and one.record.key
+            value for value, one in left.items() if is_held and one.partition and run.messages[value].key
         }
         stuck = sorted(left.keys() - grey - held)
         if not stuck or now() > deadline:
@@ -277,7 +283,8 @@ def _check_order(run):
             run.violates("record not selected", f"{value} {message} reached {client} at {at:.3f}")
         for other, earlier in run.messages.items() if message.key and message.position else ():
             is_earlier = earlier.position is not None and earlier.position < message.position
-            is_open = is_earlier and earlier.key == message.key and earlier.acked_at > at
+            is_alike = (earlier.key, earlier.priority) == (message.key, message.priority)
+            is_open = is_earlier and is_alike and earlier.acked_at > at
             if is_open and (client.window == 1 or (client, other) not in seen):
                 run.violates("group order", f"{value} passed {other} at {client}, {at:.3f}")
         seen.add((client, value))
