@@ -174,8 +174,9 @@ class LeaderLink:
         request: pb.SettleRequest,
         renews_credit: bool,
         answer: Callable[[bytes], None],
-    ) -> None:
-        """Takes the fields of a LinkAck, and passes the outcomes to `answer`.
+    ) -> bool:
+        """Takes the fields of a LinkAck, and passes the outcomes to `answer`. Returns whether a
+        delivery follows at once.
 
         A failure needs no answer: the consumer is detached, and its node repeats the request.
         """
@@ -191,6 +192,7 @@ class LeaderLink:
                 request, attached.consumer, renews_credit=renews_credit
             ).add_done_callback(ended)
             self._was_renewed = bool(attached.consumer.unsent)
+        return attached is not None and self._was_renewed
 
     def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
         self._unwatch(request.partition)

@@ -36,6 +36,8 @@ class SettleCall:
     def has_whole_leases(self) -> bool:
         """Whether a settlement covers all records that remain in a lease."""
         request = self.request
+        if not (self.counts[1] or self.counts[2]):
+            return 0 in request.settled[2::3]
         is_in_columns = 0 in request.settled[2::3] or 0 in request.returned[2::5]
         return is_in_columns or any(not one.count for one in request.given_up)
 
@@ -84,7 +86,7 @@ class SettlementBatch:
 
     def add(self, request: pb.SettleRequest) -> None:
         before = len(self.returned) // 5
-        self.settled += request.settled
+        self.settled += request.settled[:]  # A slice is much faster than iterating.
         if request.returned:
             self.returned += request.returned
             self.reasons += [(before + one.entry, one.reason) for one in request.reasons]
@@ -92,7 +94,7 @@ class SettlementBatch:
             if request.is_interrupted:
                 failures = enumerate(request.returned[3::5], before)
                 self.interrupted += [entry for entry, has_failed in failures if not has_failed]
-        for one in request.given_up:
+        for one in request.given_up[:]:
             self.given_up.append(
                 GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
             )
@@ -102,7 +104,7 @@ class SettlementBatch:
             self.extended_ranges += ranges
         if request.reclaims:
             self.reclaims += [len(self.extended) // 2 + entry for entry in request.reclaims]
-        self.extended += request.extended
+        self.extended += request.extended[:]
 
     @property
     def requeues(self) -> bool:
