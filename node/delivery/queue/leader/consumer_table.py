@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from node.delivery.queue.leader.census import ConsumerCensus
-from node.delivery.queue.scheduling.attached import STANDBY, AttachedConsumer
+from node.delivery.queue.scheduling.attached import SERVED, STANDBY, AttachedConsumer, ConsumerPhase
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.reserve import count_acknowledged
 from node.log.read.request import ReceiveLimits
+from node.partition.commands import SESSIONS_MAX
 from node.partition.queues.queue import Queue
 
 _ENDED_PULLS_MAX = 1_000
@@ -129,6 +131,31 @@ class ConsumerTable:
         self.selector.begin(index)
         self.choose_active(single_active=single_active)
         return self.selector
+
+    @contextmanager
+    def serving_new_pulls(self) -> Iterator[None]:
+        """Lets a turn lease records to the pulls whose sessions it opens, which saves a Raft round.
+
+        Their numbers are predictable, because only turns open sessions, in the order of `opening`,
+        and no other turn is in flight. The pulls receive the leases when they are bound.
+        """
+        sessions, number = self._queue.sessions, self._queue.next_session
+        pulls: list[tuple[AttachedConsumer, ConsumerPhase]] = []
+        if not self.active_session_id and len(sessions) + len(self.opening) <= SESSIONS_MAX:
+            for one in self.opening:
+                if one.session.session_id in sessions.numbers:
+                    continue
+                if not one.session.session_timeout_ms and one.detached is None:
+                    pulls.append((one, one.phase))
+                    one.number, one.phase = number, SERVED
+                    self.selector.update(one)
+                number += 1
+        try:
+            yield
+        finally:
+            for one, phase in pulls:
+                one.number, one.phase = 0, phase if one.detached is None else one.phase
+                self.selector.update(one)
 
     def choose_active(self, *, single_active: bool) -> None:
         """Puts the other sessions on standby if one is exclusive, takes over or is the single

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.rpc.errors import refused_of
@@ -145,17 +146,18 @@ class LeasePlanner(LeaderPart):
         returning: Sequence[int] = ()
         if requeues and self._scheduler.groups.are_seen:
             returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)
-        plan = self._scheduler.schedule(
-            selector,
-            now.wall_time_ms,
-            settings,
-            index=index,
-            settled=batch.settled,
-            late_acks=batch.late_acks,
-            reserves=reserves,
-            returning=returning,
-            is_reclaiming=any(one.row_id for one in batch.reclaimed),
-        )
+        with self._new_pulls(settings):
+            plan = self._scheduler.schedule(
+                selector,
+                now.wall_time_ms,
+                settings,
+                index=index,
+                settled=batch.settled,
+                late_acks=batch.late_acks,
+                reserves=reserves,
+                returning=returning,
+                is_reclaiming=any(one.row_id for one in batch.reclaimed),
+            )
         plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
         if plan.damage is not None:
             self._on_damage(plan.damage)
@@ -171,6 +173,21 @@ class LeasePlanner(LeaderPart):
         turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
         turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
         turn.evicted_reason = MAXLEN if plan.evicted and settings.gives_up_expired else ""
+
+    def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:
+        """Serves them at once, unless a policy that tracks sessions must see them open first."""
+        scheduler = self._scheduler
+        if (
+            not self._consumers.opening
+            or settings.single_active_consumer
+            or settings.message_groups
+            or scheduler.groups.are_seen
+            or scheduler.targeting.is_in_use
+            or scheduler.backlog.suspects
+            or self._isolation.is_active
+        ):
+            return nullcontext()
+        return self._consumers.serving_new_pulls()
 
     def _report_supply(self) -> None:
         supply, suspects = self._scheduler.supply, self._scheduler.ready_suspects

@@ -45,6 +45,7 @@ class QueueSessions(LeaderPart):
         self._lifetime = lifetime
         self._reserves = reserves
         self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
+        self._opened: dict[str, None] = {}  # ids of the sessions that it opens
 
     def attach(self, consumer: AttachedConsumer) -> None:
         """Attaches the consumer in place of its session's previous one, or detaches it with a
@@ -112,6 +113,10 @@ class QueueSessions(LeaderPart):
         self._consumers.choose_active(single_active=self._settings().single_active_consumer)
         return bool(self._consumers.active_session_id)
 
+    def may_hold_records(self, session_id: str) -> bool:
+        """Returns whether the session is open, or the turn in flight opens it."""
+        return session_id in self._queue.session_numbers or session_id in self._opened
+
     def wake_standbys(self) -> None:
         """Requests a turn if the active session is gone, as a pull's is after its last lease."""
         active = self._consumers.active_session_id
@@ -175,6 +180,7 @@ class QueueSessions(LeaderPart):
                 SessionOpening(one.session_id, one.session_timeout_ms, one.consumer_name)
                 for one in (consumer.session for consumer in opening)
             )
+        self._opened = {one.session_id: None for one in turn.opened}
         if closing:
             turn.closed = tuple(n for number, end in closing.items() for n in (number, end.value))
             turn.is_only_partition = is_only_partition(self._store)
@@ -190,6 +196,7 @@ class QueueSessions(LeaderPart):
         return tuple(n for n, one in sessions if one.timeout_ms and get(one.session_id) is None)
 
     def turn_ended(self) -> None:
+        self._opened = {}
         self.closings.turn_ended()
         self.wake_standbys()
         self._consumers.census.notify_recorded()

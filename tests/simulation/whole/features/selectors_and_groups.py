@@ -260,7 +260,9 @@ async def _drain(run):
         # The groups of an added partition wait until the older one is finished.
         is_held = any(left[value].partition == 0 for value in grey)
         held = {
-            value for value, one in left.items() if is_held and one.partition and run.messages[value].key
+            value
+            for value, one in left.items()
+            if is_held and one.partition and run.messages[value].key
         }
         stuck = sorted(left.keys() - grey - held)
         if not stuck or now() > deadline:
