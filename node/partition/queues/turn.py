@@ -9,6 +9,7 @@ from enum import IntEnum
 # An older machine lets them expire a millisecond later.
 EXPIRE_NOW = 1
 LEASE_EXPIRED = "the lease expired"  # the reason of such a failed attempt
+DUE = "due"  # the `evicted_reason` of a holding queue, which passes its records on
 RECLAIM_PREFIX = "%reclaimed-"
 
 

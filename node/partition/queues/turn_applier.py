@@ -17,6 +17,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
 from node.partition.queues.rows import History, Lease, Waiting, histories_of, within
 from node.partition.queues.turn import (
+    DUE,
     EXPIRE_NOW,
     LEASE_EXPIRED,
     Eviction,
@@ -346,7 +347,8 @@ class TurnApplier:
         row = self._queue.waiting.get(eviction.source)
         if row is not None and (bits := eviction.bits & row.bits):
             self._queue.waiting.remove(eviction.source, row, bits)
-            self._counts.length_limit_dropped_records += bits.bit_count()
+            if self._turn.evicted_reason != DUE:
+                self._counts.length_limit_dropped_records += bits.bit_count()
             self._requeuer.discard(row, bits, self._turn.evicted_reason)
 
     # --- leasing ---------------------------------------------------------------------------------

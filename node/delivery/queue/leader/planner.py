@@ -17,7 +17,8 @@ from node.delivery.queue.scheduling.reserve import Reserve
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Stamp
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.turn import DUE, QueueTurn
+from node.store.metadata.holding_queues import HOLDING_EXCHANGE
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 # The reasons of dead letters that outlived their TTL, and that exceeded the queue's length.
@@ -172,7 +173,7 @@ class LeasePlanner(LeaderPart):
         turn.grant_terms = plan.grant_terms
         turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
         turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
-        turn.evicted_reason = MAXLEN if plan.evicted and settings.gives_up_expired else ""
+        turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
 
     def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:
         """Serves them at once, unless a policy that tracks sessions must see them open first."""
@@ -205,3 +206,9 @@ class LeasePlanner(LeaderPart):
         if (damage := self._scheduler.plan.damage) is not None:
             for consumer in self._consumers:
                 consumer.detach(refused_of(damage))
+
+
+def _eviction_reason(settings: QueueSettings) -> str:
+    if settings.rules is not None and settings.rules.dead_letter_exchange == HOLDING_EXCHANGE:
+        return DUE
+    return MAXLEN if settings.gives_up_expired else ""
