@@ -203,7 +203,7 @@ def _conclude(response: R, output: Output, *, dry_run: bool) -> None:
         return
     impact = response.impact
     counts = impact.changed_queues, impact.changed_topics, impact.changed_exchanges
-    print("Settings change for {:,} queues, {:,} topics and {:,} exchanges.".format(*counts))
+    print("Affected queues: {:,}, topics: {:,}, exchanges: {:,}.".format(*counts))
     _print_losses(impact)
     if impact.may_delete_data:
         print(f"This change {described_loss(impact)}.")

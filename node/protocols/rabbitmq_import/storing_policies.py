@@ -92,7 +92,10 @@ class PolicyImporter:
             try:
                 return await self._store(planned, is_new=is_new)
             except _CANNOT_STORE as error:
-                self._obstacles[namespace] = str(error)
+                is_old = isinstance(error, errors.FeatureNotEnabled)
+                self._obstacles[namespace] = (
+                    "a node runs an older version" if is_old else str(error)
+                )
         self._folded.add(item)
         self._report.count("policy", "not_imported")
         self._report.note(

@@ -70,7 +70,7 @@ async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
             raise ValueError(f"{str(unknown)[:200]} are not recognised policy settings")
         policy = policy_of(given, call.namespace, call.path["name"], is_operator=is_operator)
     except (InvalidDefinitions, ValueError) as error:
-        raise RequestRefused("BAD_REQUEST", f"Validation failed\n\n{error}\n") from None
+        raise RequestRefused("BAD_REQUEST", f"Validation failed: {error}") from None
     request = pb.SetPolicyRequest(policy=policy, allow_data_loss=True)
     response = await call.api.policies.set_policy(request, call.context)
     return no_content(is_created=not response.existed)
