@@ -27,6 +27,7 @@ FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to 
 # This returns a test for the names in which a pattern occurs. It raises ValueError.
 PatternCompiler = Callable[[str], Callable[[str], object]]
 
+_NOT_FOR_CLASSIC_QUEUES = {"delivery-limit", "dead-letter-strategy", "target-group-size", "max-age"}
 _FOLDED_FIELDS = [name for name in QUEUE_FIELDS if name in QueueConfig.DESCRIPTOR.fields_by_name]
 
 
@@ -89,6 +90,10 @@ def planned_policy(
             report.lacks(item, "Federation is not supported.", FORWARDING_ADVICE)
         else:
             report.lacks(item, f"{key} has no equivalent.", "Check whether you depend on it.")
+    if policy.target in (pb.POLICY_TARGET_ALL, pb.POLICY_TARGET_QUEUES):
+        for key in sorted(given.table("definition").keys() & _NOT_FOR_CLASSIC_QUEUES):
+            problem = f"It also applies to classic queues, which RabbitMQ skips because of {key}."
+            report.note(item, problem, "If it should not, change its apply-to in the file.")
     return PlannedPolicy(item, policy, matches, fault)
 
 

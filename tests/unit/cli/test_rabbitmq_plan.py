@@ -132,7 +132,7 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
                 policy("federated", "^f", federation_upstream_set="all"),
                 policy("unclosed", "(", max_length=1),
                 policy("wrong", "", max_length="1"),
-                policy("posix", "[[:alpha:]]", max_length=1),
+                policy("posix", "[[:alpha:]]", delivery_limit=1),
             ],
             "parameters": [{"component": "shovel", "name": "move", "value": uri}],
             "users": [{"name": "ada", "password_hash": "secret"}, {"name": "a b"}],
@@ -154,7 +154,7 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
     ]
     assert [queue.item.name for queue in plan.queues] == ["tagged"]
     assert plan.bindings == []
-    assert {"tagged", "amq.gen-1", "ada"} < {one.name for one in report.findings}
+    assert {"tagged", "amq.gen-1", "ada", "posix"} < {one.name for one in report.findings}
     assert "secret" not in repr(report.findings)
 
 
