@@ -28,7 +28,7 @@ from node.delivery.queue.leader.leader_link import AttachedPartition
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import receipts_of
-from node.delivery.queue.scheduling.attached import AttachedConsumer, limits_of
+from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer, limits_of
 from node.delivery.queue.session.demand import LOW_PRIORITY_EVERY
 from node.delivery.queue.session.long_poll import LongPoll
 from node.delivery.queue.session.supply_feed import DemandPools
@@ -389,7 +389,7 @@ class PullService:
         local.note_pull(request.consumer.subscription_id)
         if leader.idle_mark.is_set:
             await leader.idle_mark.record_use()
-        is_repeat = session_id in leader.queue.session_numbers
+        is_repeat = leader.sessions.may_hold_records(session_id)
         if not is_repeat and not await _may_find_records(local, leader, request):
             return own.PullPartitionResponse()
         changed = asyncio.Event()
@@ -597,6 +597,6 @@ async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> N
                 changed.clear()
                 await changed.wait()
     consumer.allow(own.Allow())
-    while consumer.is_in_flight and not consumer.detached:
+    while (consumer.is_in_flight or consumer.phase is OPENING) and not consumer.detached:
         changed.clear()
         await changed.wait()
