@@ -15,6 +15,7 @@ Messages pass through cluster/wire.py, as packets.py describes.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import dataclass
@@ -53,6 +54,11 @@ class NetworkFaults:
     call_loss: float = 0.0
     keepalive_ms: float = 2_000.0
     reconnect_ms_max: float = 200.0
+
+    @classmethod
+    def fixed_delay(cls, delay_ms: float) -> NetworkFaults:
+        """Every message between nodes takes this long, including those of service_network.py."""
+        return cls(delay_ms_min=delay_ms, delay_ms_max=delay_ms, bytes_per_ms=math.inf)
 
 
 class SimNetwork:

@@ -1,0 +1,107 @@
+"""Counts the sequential round trips between nodes, and compares them with the manual's table."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.amqp.harness import AmqpCluster
+from tests.simulation.entries.harness import group_of, leading
+from tests.simulation.groups.harness import coordinator_of
+from tests.simulation.kafka.harness import KafkaCluster
+from tests.simulation.loop import run_simulation
+from tests.simulation.network import NetworkFaults
+from tests.simulation.round_trips.clients import PROTOCOLS, Kafka
+from tests.simulation.whole.environment import WholeNode
+
+PAGE = Path(__file__).parents[3] / "docs/reference/round-trips.md"
+# Flushes, the clients' own links and the broker's short timers together take less than this.
+ONE_WAY_S = 0.02
+# The pauses differ, so that no message always profits from a heartbeat. The first one warms up.
+PAUSES_S = (0.3, 0.31, 0.345, 0.38)
+
+
+class AllProtocols(AmqpCluster, KafkaCluster):
+    def __init__(self, random):
+        super().__init__(random, checkpoint_entries_max=1_000, sync_delay_s=lambda: 0.0001)
+        self.nodes = {n: WholeNode(self, n) for n in self.initial_peers}
+
+
+def published():
+    """Returns the figures of each protocol in the page's table."""
+    table = next(part for part in PAGE.read_text().split("\n\n") if part.startswith("| Protocol"))
+    rows = [line.strip("|").split("|") for line in table.splitlines()]
+    return {name.strip(): list(map(float, figures)) for name, *figures in rows[2:]}
+
+
+async def move_leader(cluster, node_id):
+    group_id = group_of(cluster, "t")
+    await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "replicas")
+    await cluster.until(lambda: cluster.leader(group_id), "leader")
+    wanted = cluster.nodes[node_id].broker.replicas.get(group_id).group
+    if not wanted.is_leader:
+        cluster.leader(group_id).group.transfer_leadership(wanted.replica_id)
+        await cluster.until(lambda: wanted.is_leader, "transfer")
+
+
+async def round_trips(work):
+    """Returns the duration of the work in round trips, rounded down to a half, and its result."""
+    now = asyncio.get_running_loop().time
+    began, result = now(), await work
+    return (now() - began + 1e-6) // ONE_WAY_S / 2, result
+
+
+async def acknowledge(cluster, clients, message):
+    """Also waits for the commit, which not every protocol reports."""
+    local = leading(cluster, "t")[1]
+    machine = local.store.machine
+    await clients.acknowledge(message)
+    (row,) = cluster.brokers()[0].catalog.subscriptions_of(local.topic)
+    async with asyncio.timeout(5):
+        while machine.done_below(row.subscription_id) < machine.next_offset:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+
+
+async def measure(kind, is_local, random):
+    """Returns the most round trips that a message has needed for each of its three stages."""
+    cluster = AllProtocols(random)
+    await cluster.start()
+    # Kafka's commits go to the controller's leader. For others, that node could hide a call to it.
+    node_id = coordinator_of(cluster) if kind is Kafka else coordinator_of(cluster) % 3 + 1
+    leader_id, clients = node_id if is_local else node_id % 3 + 1, kind(cluster, node_id)
+    await clients.create()
+    await cluster.until(
+        lambda: all(b.catalog.topic_by_name("default/t") for b in cluster.brokers()), "topic"
+    )
+    await move_leader(cluster, leader_id)
+    await clients.open()
+    cluster.network.faults = NetworkFaults.fixed_delay(1000 * ONE_WAY_S)
+    samples = []
+    for pause_s in PAUSES_S:
+        waiting = asyncio.ensure_future(clients.receive())
+        await asyncio.sleep(pause_s)
+        (sent, _), (delivered, message) = await asyncio.gather(
+            round_trips(clients.send()), round_trips(waiting)
+        )
+        await asyncio.sleep(pause_s / 2)
+        acknowledged, _ = await round_trips(acknowledge(cluster, clients, message))
+        samples.append((sent, delivered, acknowledged))
+    assert leading(cluster, "t")[0] == leader_id
+    await clients.close()
+    await cluster.close()
+    return list(map(max, *samples[1:]))
+
+
+def test_the_manual_lists_every_protocol():
+    assert list(published()) == list(PROTOCOLS)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_a_message_takes_the_round_trips_that_the_manual_states(protocol):
+    local, forwarded = (
+        run_simulation(partial(measure, PROTOCOLS[protocol], is_local), seed=1)
+        for is_local in (True, False)
+    )
+    assert local + forwarded == published()[protocol]
