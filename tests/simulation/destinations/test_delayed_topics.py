@@ -63,6 +63,8 @@ async def test_the_message_reaches_exactly_those_who_are_subscribed_when_it_is_d
     assert await waiting(cluster, "VirtualTopic.t") == 0
     async with native(cluster) as client:
         assert await backups.values(client, "VirtualTopic.t") == [body.encode()]
+        (node,) = (await client.admin.get_statistics()).nodes
+        assert node.counters["length_limit_dropped_records"] == 0
 
 
 @simulated()
