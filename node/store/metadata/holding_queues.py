@@ -19,7 +19,7 @@ from node.v1.objects_pb2 import QueueDefinition
 
 HOLDING_SUFFIX = "__delayed"
 HOLDING_ATTRIBUTE = "holds for"
-# No exchange can have this name. Having one makes due records dead letters instead of dropping them.
+# No exchange can have this name. Without one, the queue would drop its due records.
 HOLDING_EXCHANGE = "amq.delayed"
 _KEPT_CHARACTERS = 120
 

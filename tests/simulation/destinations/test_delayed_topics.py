@@ -125,6 +125,18 @@ async def test_the_limits_of_the_topic_apply_and_a_full_queue_makes_the_message_
         assert (await cluster.queue("refused")).ready_messages == 0
 
 
+@simulated()
+async def test_policies_leave_a_holding_queue_out(cluster):
+    jms = cluster.jms()
+    consumer = await jms.subscribe("topic://t")
+    async with native(cluster) as client:
+        await client.policies.set_policy("all", "delayed", idle_expiry_ms=5_000)
+    await jms.send("not_delayed", "x")
+    await jms.send("topic://t", "later", properties={"AMQ_SCHEDULED_DELAY": 20_000})
+    assert await consumer.bodies(1) == ["later"]
+    assert "default/not_delayed" not in cluster.topic_names()
+
+
 @pytest.mark.parametrize("obstacle", ["version", "name"])
 def test_a_topic_without_a_holding_queue_uses_a_schedule(obstacle):
     async def scenario(cluster):
