@@ -21,7 +21,8 @@ import { html } from "../lib/ui.js";
 function settingLines(it) {
   const settings = it.settings ?? {};
   const lines = POLICY_SETTINGS.filter((field) => field.name in settings).map(
-    (field) => html`<div class="wrapped">${field.label}: <strong>${settingText(field, settings)}</strong></div>`,
+    (field) =>
+      html`<div class="wrapped">${field.label}: <strong>${settingText(field, settings)}</strong></div>`,
   );
   return lines.length ? lines : NONE;
 }
