@@ -9,6 +9,7 @@ import jakarta.jms.TextMessage;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.BitSet;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ConcurrentHashMap;
@@ -16,6 +17,7 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicLongArray;
 import org.apache.activemq.ActiveMQConnection;
 import org.apache.activemq.ActiveMQConnectionFactory;
 import org.apache.activemq.command.ActiveMQQueue;
@@ -135,7 +137,7 @@ public final class JmsLoad {
     return outcome;
   }
 
-  /** Drains the queue through listeners. The time excludes connecting and includes closing. */
+  /** Drains the queue through listeners. Like the other drains, it times the middle 80%. */
   private Outcome work(int messages, int consumers, int prefetch) throws Exception {
     factory.getPrefetchPolicy().setQueuePrefetch(prefetch);
     var seen = ConcurrentHashMap.<Integer>newKeySet(messages);
@@ -146,12 +148,18 @@ public final class JmsLoad {
       connections.add(connect());
       sessions.add(session(connections.get(i)));
     }
-    long began = System.nanoTime();
+    var marks = new int[] {messages / 10, messages - messages / 10};
+    var times = new AtomicLongArray(marks.length);
+    var received = new AtomicInteger();
     for (var session : sessions) {
       var consumer = session.createConsumer(queue);
       consumer.setMessageListener(
           message -> {
             seen.add(numberOf(message));
+            int mark = Arrays.binarySearch(marks, received.incrementAndGet());
+            if (mark >= 0) {
+              times.set(mark, System.nanoTime());
+            }
             missing.countDown();
           });
     }
@@ -161,9 +169,8 @@ public final class JmsLoad {
     for (var connection : connections) {
       connection.close();
     }
-    var outcome = new Outcome(messages, System.nanoTime() - began);
     requireEmpty();
-    return outcome;
+    return new Outcome(marks[1] - marks[0], times.get(1) - times.get(0));
   }
 
   /** Sends messages to consumers that each have a connection. */
