@@ -26,6 +26,7 @@ from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
 from node.api.policies import PolicyApi
+from node.api.queues.ack_timeouts import AckTimeouts
 from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
@@ -62,6 +63,7 @@ class BrokerApi:
     queues: QueueApi
     routing: RoutingApi
     consuming: ConsumingApi
+    ack_timeouts: AckTimeouts
     destinations: DestinationApi
     groups: GroupApi
     stream_groups: StreamGroupApi

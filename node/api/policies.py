@@ -163,9 +163,9 @@ def _place(policy: pb.Policy) -> str:
 
 
 def _response(settings: Settings, matched: Matched) -> pb.GetEffectiveSettingsResponse:
-    return pb.GetEffectiveSettingsResponse(
+    response = pb.GetEffectiveSettingsResponse(
         settings=pb.PolicySettings(**{name: one.value for name, one in settings.items()}),
         sources={name: one.source for name, one in settings.items()},
-        policy_name=matched.policy.name if matched.policy else "",
-        operator_policy_name=matched.operator.name if matched.operator else "",
     )
+    matched.name_in(response)
+    return response

@@ -39,6 +39,7 @@ from node.api.broker import BrokerApi
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
 from node.api.policies import PolicyApi
+from node.api.queues.ack_timeouts import AckTimeouts
 from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
@@ -356,6 +357,7 @@ class Services:
             queues=queues,
             routing=routing,
             consuming=ConsumingApi(admission),
+            ack_timeouts=AckTimeouts(router, self._tasks),
             destinations=self._new_destination_api(),
             groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),

@@ -80,7 +80,6 @@ __all__ = [
     "SendTarget",
     "Topic",
     "check_config",
-    "dead_letters",
 ]
 
 
@@ -105,13 +104,6 @@ class SendTarget(NamedTuple):
     takes_priorities: bool = True
     # A holding queue has the limits of its topic here, if they are lower than its own.
     limits: BatchLimits | None = None
-
-
-def dead_letters(queue: NamedQueue) -> bool:
-    """Returns whether the queue keeps the messages that are rejected."""
-    config = queue.subscription_config
-    has_exchange = effective_config(config).HasField("dead_letter_exchange")
-    return has_exchange or bool(config.dead_letter_topic)
 
 
 class DestinationApi:

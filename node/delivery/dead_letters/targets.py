@@ -21,7 +21,7 @@ from node.store.metadata.topics.model import (
     TopicGrowth,
     namespace_of,
 )
-from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.names import SEPARATOR, escape
 from node.store.metadata.topics.slot_map import grown_slot_map
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.
@@ -37,7 +37,10 @@ class QueueAddress(NamedTuple):
 def address_of(catalog: TopicCatalog, namespace: str, queue: str) -> QueueAddress:
     """Returns the address of a named queue, or the one that it would have if it were declared."""
     try:
-        return _address_of_key(catalog, f"{namespace}/{escape(queue)}")
+        key, (first, _, last) = f"{namespace}/{escape(queue)}", queue.rpartition(SEPARATOR)
+        if first and last and catalog.object_by_name(QUEUE_KIND, key) is None:
+            return QueueAddress(f"{namespace}/{escape(first)}", escape(last))
+        return _address_of_key(catalog, key)
     except RequestRefused:  # A producer may have written the name into a header.
         return QueueAddress("", "")
 

@@ -33,6 +33,12 @@ class QueueHandle(Protocol):
     def shows_delivery_count(self) -> bool:
         """Returns whether consumers are told how often a message has been delivered."""
 
+    def ack_timeout_ms(self) -> int:
+        """Returns how long a consumer may hold a message under the present policies, or 0."""
+
+    def keeps_rejected(self) -> bool:
+        """Returns whether a rejected message becomes a dead letter under the present policies."""
+
     def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
         """Returns the queue's messages. The caller must call `attach` at once, with the same
         options, or `take` if there are none."""

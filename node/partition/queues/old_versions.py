@@ -27,6 +27,7 @@ _TURN_FIELDS_SINCE = {
     "reclaimed": features.RECLAIM,
     "interrupted": features.INTERRUPTED_DELIVERIES,
     "grant_terms": features.GRANT_TERMS,
+    "expiry_delays_ms": features.POLICIES,
 }
 ALL_TURN_FIELDS_SINCE = max(_TURN_FIELDS_SINCE.values())
 _EMPTY_TURN = QueueTurn(0)

@@ -91,7 +91,8 @@ class Sorting:
 
     From machine version 5 on, the groups may instead take delayed records that have become due from
     the waiting row `source`, which begins at `first`. The rest of that row is then due at
-    `source_due_at_ms`.
+    `source_due_at_ms`. From machine version 17 on, they may also take records that were delivered
+    before, which change nothing but their expiry.
     """
 
     first: int
@@ -175,6 +176,7 @@ class QueueTurn:
 
     From machine version 17 on, `grant_terms` has three numbers for some leases from the cursor: the
     first offset, and the priority and the expiry that the records keep if they return.
+    `expiry_delays_ms` has the first and the longest retry delay of records whose lease expires.
     """
 
     queue: int
@@ -211,3 +213,4 @@ class QueueTurn:
     reclaimed: tuple[int, ...] = ()
     interrupted: tuple[int, ...] = ()
     grant_terms: tuple[int, ...] = ()
+    expiry_delays_ms: tuple[int, ...] = ()

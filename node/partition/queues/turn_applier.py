@@ -278,6 +278,9 @@ class TurnApplier:
         self._counts.expired_leases += 1
         if held_by_lost:
             self._requeuer.take_from_lost(lease, bits, LEASE_EXPIRED, held_by_lost, is_alone=False)
+        elif len(delays_ms := self._turn.expiry_delays_ms) == 2:
+            delay_ms = min(delays_ms[0] << min(lease.history.failed_attempts, 40), delays_ms[1])
+            self._requeuer.fail(lease, bits, LEASE_EXPIRED, self._wall_time_ms + delay_ms)
         else:
             self._requeuer.fail(lease, bits, LEASE_EXPIRED)
 
@@ -307,10 +310,15 @@ class TurnApplier:
             return
         assert row.base_offset == sorting.first, f"row {sorting.source} begins elsewhere"
         rest = row.bits
+        is_retry = row.history.delivery_count and self._machine_version >= features.POLICIES
         for group in sorting.groups:
             if bits := group.bits & rest:
                 rest ^= bits
-                self._add_group(row.base_offset, bits, group)
+                if is_retry:
+                    history = replace(row.history, expires_at_ms=group.expires_at_ms)
+                    self._queue.waiting.add(replace(row, bits=bits, history=history))
+                else:
+                    self._add_group(row.base_offset, bits, group)
         row = replace(row, due_at_ms=max(row.due_at_ms, sorting.source_due_at_ms))
         self._queue.waiting.remove(sorting.source, row, row.bits ^ rest)
 

@@ -14,6 +14,7 @@ from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2
 
 ALTERNATE_EXCHANGE = "alternate-exchange"
+CONSUMER_TIMEOUT = "x-consumer-timeout"  # of a queue or a consumer
 EXCHANGE_TYPES = {
     "direct": routing_pb2.EXCHANGE_TYPE_DIRECT,
     "fanout": routing_pb2.EXCHANGE_TYPE_FANOUT,
@@ -79,6 +80,11 @@ def _delivery_limit(value: object) -> int | None:
     return limit if 0 <= limit <= _DELIVERY_LIMIT_MAX else None
 
 
+def ack_timeout_ms(value: object) -> int | None:
+    """Ignores an invalid value, as releases that did not know the argument have done."""
+    return min(value, TEN_YEARS_MS) if type(value) is int and value > 0 else None
+
+
 def _name(value: object) -> str:
     text: str = _typed(value, str)
     if len(text.encode()) > _NAME_BYTES_MAX:
@@ -106,6 +112,7 @@ _QUEUE_ARGUMENTS: dict[str, tuple[str, Callable[[object], object]]] = {
     "x-overflow": ("overflow", lambda value: _OVERFLOWS[_keyword(value, known=(*_OVERFLOWS,))]),
     "x-single-active-consumer": ("single_active_consumer", partial(_typed, kind=bool)),
     "x-delivery-limit": ("delivery_limit", _delivery_limit),
+    CONSUMER_TIMEOUT: ("ack_timeout_ms", ack_timeout_ms),
 }
 ARGUMENT_OF_FIELD = {field: name for name, (field, _) in _QUEUE_ARGUMENTS.items() if field}
 # These have an effect on a queue.

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 
 from node.api.admin.connections.calls import ConsumerState
+from node.api.queues.ack_timeouts import AckWatch
 from node.api.queues.consuming import ConsumerConflict, Disposition, MessageSource
 from node.api.queues.ledger import (
     SETTLED_PER_TURN,
@@ -22,6 +23,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import errors
 from node.protocols.amqp import methods as m
+from node.protocols.amqp.arguments import CONSUMER_TIMEOUT, ack_timeout_ms
 from node.protocols.amqp.declarations import REPLY_QUEUE
 from node.protocols.amqp.deliveries import (
     NO_PREFETCH_LIMIT,
@@ -59,6 +61,7 @@ class ChannelConsuming:
         self._slices: deque[tuple[Tagged[Delivery], Disposition]] = deque()  # See `_settle`.
         self._slices_done = asyncio.Event()
         self._stall_watches = KeyedTasks(self._parts.tasks, "stall watch")
+        self._ack_watch = AckWatch(self.ledger, self._timed_out)
         self._is_closed = self._has_new_prefetch = False
         self._last_polled: tuple[str, MessageSource | None] = "", None
         self._head_starts = 0
@@ -93,6 +96,7 @@ class ChannelConsuming:
     def close(self) -> Waiting:
         """Ends the consumers and returns unacknowledged messages. It is the last call."""
         self._is_closed = True
+        self._parts.api.ack_timeouts.remove(self._ack_watch)
         for consumer in list(self._consumers.values()):
             self._remove(consumer)
         self.rollback()
@@ -298,6 +302,7 @@ class ChannelConsuming:
         consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
         consumer.priority, consumer.on_cancelled = priority, self._consumer_ended
         consumer.on_many_held, consumer.is_exclusive = self._watch, method.exclusive
+        consumer.own_timeout_ms = ack_timeout_ms(method.arguments.get(CONSUMER_TIMEOUT))
         try:
             consumption = await self._parts.api.consuming.consume(
                 queue, consumer, connection.new_context(), is_exclusive=method.exclusive
@@ -310,6 +315,7 @@ class ChannelConsuming:
         consumer.consumption, consumer.source = consumption, consumption.source
         self._restore_prefetches()
         self._consumers[tag] = consumer
+        self._parts.api.ack_timeouts.add(self._ack_watch, consumer)
         connection.state[ChannelConsumer] = connection.state.get(ChannelConsumer, 0) + 1
         if replies is not None:
             self._reply_consumer, self.reply_address = consumer, replies.name
@@ -335,6 +341,13 @@ class ChannelConsuming:
             return is_running and consumer.unacknowledged >= WATCHED_FROM
 
         self._stall_watches.start(consumer, watch_for_stall, self.channel, consumer, is_watched)
+
+    def _timed_out(self, consumer: ChannelConsumer, timeout_ms: int) -> None:
+        text = (
+            f"delivery acknowledgement on channel {self.channel.number} timed out. Timeout value"
+            f" used: {timeout_ms} ms, for queue '{consumer.queue.name}'"
+        )
+        self.channel.fail(errors.precondition_failed(text))
 
     def _open_replies(self, method: m.BasicConsume) -> QueueHandle:
         if self._reply_consumer is not None:
@@ -396,6 +409,7 @@ class ChannelConsuming:
             )
             holder.source = source
             holder.answer_get(message, ready)
+            self._parts.api.ack_timeouts.add(self._ack_watch, holder)
             if method.no_ack:
                 source.settle([message.receipt], Disposition.ACKNOWLEDGE)
                 self._unflushed[source] = None

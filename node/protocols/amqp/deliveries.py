@@ -96,6 +96,7 @@ class ChannelConsumer:
         self.tag = tag
         self.is_auto_ack = is_auto_ack
         self.is_exclusive = False
+        self.own_timeout_ms: int | None = None
         self.priority = self.unacknowledged = self.settled = 0
         self.prefetch = self.first_prefetch = ledger.consumer_prefetch
         self.on_many_held: Callable[[ChannelConsumer], None] | None = None
@@ -109,6 +110,10 @@ class ChannelConsumer:
         self._shows_count = queue.shows_delivery_count
         encoded = tag.encode(errors="surrogateescape")
         self._deliver = _DELIVER + bytes([len(encoded)]) + encoded
+
+    def ack_timeout_ms(self) -> int:
+        """As in RabbitMQ, a consumer's own timeout replaces that of its queue."""
+        return 0 if self.is_auto_ack else self.own_timeout_ms or self.queue.ack_timeout_ms()
 
     def room(self) -> int:
         is_beyond = self.unacknowledged >= PREFETCH_MAX

@@ -47,6 +47,7 @@ class DispatcherContext(NamedTuple):
     """Holds what all dispatchers of a node share."""
 
     settings_of: SettingsOf
+    catalog_version: Callable[[], int]
     random: RandomSource
     order: GrowthOrder
     on_dead_letters: Callable[[LocalReplica, QueueLeader], None]  # A queue has some to move.
@@ -68,7 +69,9 @@ class Dispatcher:
         self._budget = reader.budget
         self._node = node
         self._queues: dict[int, QueueLeader] = {}  # by number
-        self._declared: dict[int, QueueLeader] = {}  # those that have QueueRules
+        self._ruled: dict[int, QueueLeader] = {}  # those that have QueueRules
+        self._settings: dict[int, QueueSettings] = {}  # of each queue, at this catalog version:
+        self._catalog_version = node.catalog_version()
         self._synced_changes = -1  # the state machine's count of added and removed queues
         self._transaction_changes = local.store.machine.queues.context.transaction_changes.count
         self._busy: dict[int, QueueLeader] = {}
@@ -138,9 +141,9 @@ class Dispatcher:
     def admit(self, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Returns the full queue that refuses the next Append. False means that it must wait."""
         self._sync_queues()
-        if self._declared:
+        if self._ruled:
             self._propose_lingering()  # It would take the Append's index.
-        for leader in self._declared.values():
+        for leader in self._ruled.values():
             verdict = leader.admit(append, index=self.local.group.last_index + 1)
             if verdict is not True:
                 return verdict and (leader, verdict)
@@ -148,10 +151,11 @@ class Dispatcher:
 
     def abandoned(self, elapsed_ms: int) -> list[QueueLeader]:
         """Returns the declared queues that are to be deleted, now that this time has passed."""
-        return [one for one in self._declared.values() if one.lifetime.is_abandoned(elapsed_ms)]
+        return [one for one in self._ruled.values() if one.lifetime.is_abandoned(elapsed_ms)]
 
     def pass_time(self, elapsed_ms: int) -> None:
         """Advances timeouts by the time that the event loop has run, and polls idle queues."""
+        self._follow_settings()
         for leader in list(self._busy.values()):
             leader.pass_time(elapsed_ms)
         if not self._idle or self._is_deposed():
@@ -207,6 +211,7 @@ class Dispatcher:
 
     def _sync_queues(self) -> None:
         """Keeps a leader for each queue that both the state machine and the catalog have."""
+        self._follow_settings()
         queues = self.local.store.machine.queues
         if queues.changes == self._synced_changes and len(queues) == len(self._queues):
             return
@@ -214,7 +219,8 @@ class Dispatcher:
         for number in [n for n in self._queues if queues.numbered(n) is None]:
             gone = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted")
             self._queues.pop(number).end(gone, gone)
-            self._declared.pop(number, None)
+            self._ruled.pop(number, None)
+            del self._settings[number]
             self._busy.pop(number, None)
             self._idle.pop(number, None)
         for queue in queues:
@@ -251,11 +257,26 @@ class Dispatcher:
             idle_mark=QueueIdleMark(self.local, number),
             hold=QueueHold(order, self.local, queue, wake) if order.is_added(self.local) else None,
         )
-        if settings.rules is not None:
-            self._declared[number] = self._queues[number]
-        self._request_turn(number)
+        self._configure(number, settings)
         if queue.dead_letters:
             on_dead_letters()
+
+    def _follow_settings(self) -> None:
+        """A policy can give rules to any queue, including one that is idle."""
+        if self._catalog_version != (version := self._node.catalog_version()):
+            self._catalog_version = version
+            for number, leader in self._queues.items():
+                settings, known = leader.settings(), self._settings[number]
+                if settings is not known and settings != known:
+                    self._configure(number, settings)
+
+    def _configure(self, number: int, settings: QueueSettings) -> None:
+        self._settings[number] = settings
+        if settings.rules is None:
+            self._ruled.pop(number, None)
+        else:
+            self._ruled[number] = self._queues[number]
+        self._request_turn(number)
 
     # --- turns -----------------------------------------------------------------------------------
 

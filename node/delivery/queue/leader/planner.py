@@ -211,4 +211,4 @@ class LeasePlanner(LeaderPart):
 def _eviction_reason(settings: QueueSettings) -> str:
     if settings.rules is not None and settings.rules.dead_letter_exchange == HOLDING_EXCHANGE:
         return DUE
-    return MAXLEN if settings.gives_up_expired else ""
+    return MAXLEN if settings.keeps_dead_letters else ""

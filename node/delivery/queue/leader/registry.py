@@ -21,6 +21,7 @@ from node.base.background.timing import SLOW_RETRY_S, every
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.peer_channel import PeerCall
 from node.base.work.budget import WorkBudget
+from node.base.work.runners import PacedItems
 from node.delivery.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
 from node.delivery.queue.leader.leader_link import LeaderLink
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -29,6 +30,7 @@ from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 
@@ -54,7 +56,12 @@ class DispatcherRegistry:
         self.growth_order = GrowthOrder(router, tasks)
         self.budget = WorkBudget()
         self._context = DispatcherContext(
-            settings_of, random, self.growth_order, on_dead_letters, self._start_repair
+            settings_of,
+            lambda: router.catalog.version,
+            random,
+            self.growth_order,
+            on_dead_letters,
+            self._start_repair,
         )
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
@@ -137,9 +144,16 @@ class DispatcherRegistry:
 
         It calls `on_abandoned` on every tick for a declared queue that is to be deleted.
         """
+        catalog, policy_changes = self._router.catalog, 0
         async for elapsed_ms in every(_TICK_S):
-            for local in self._router.consumed():
-                if len(local.store.machine.queues):
+            consumed = self._router.consumed()
+            # After a change of policies, the name of every queue has to be matched again.
+            has_changed, policy_changes = (
+                policy_changes != catalog.policy_changes,
+                catalog.policy_changes,
+            )
+            async for local in PacedItems(consumed, MATCHED_PER_TURN if has_changed else 1_000):
+                if len(local.store.machine.queues) and self._router.led_here(local.group_id):
                     dispatcher = self._dispatcher(local)
                     dispatcher.pass_time(elapsed_ms)
                     for leader in dispatcher.abandoned(elapsed_ms):

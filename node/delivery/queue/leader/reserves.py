@@ -148,7 +148,8 @@ class LeaseReserves(LeaderPart):
         session, settings = consumer.session, self._settings()
         if consumer.selector or self._scheduler.backlog.groups is not None:
             return False  # A reserve is filled with whichever records are next.
-        if session.lease_ms if session.HasField("lease_ms") else settings.lease_ms:
+        lease_ms = session.lease_ms if session.HasField("lease_ms") else settings.lease_ms
+        if lease_ms or settings.ack_timeout_ms:
             return False
         version = self._store.machine.machine_version
         return version >= features.LEASE_RESERVES and may_lease_ahead(settings)

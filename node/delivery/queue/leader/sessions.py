@@ -83,7 +83,7 @@ class QueueSessions(LeaderPart):
         elif consumer.session.session_timeout_ms:
             if not self._consumers.census.admits(consumer.session.session_id, _ONE_CONSUMER):
                 return RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
-            if self._settings().rules is not None:
+            if self._settings().is_declared:
                 self._consumers.census.note_consumer()
         return None
 

@@ -15,7 +15,7 @@ from node.delivery.queue.leader.sessions import QueueSessions
 from node.delivery.queue.leader.settle_calls import SettleCall, SettlementBatch
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.partition.commands import Stamp
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.turn import EXPIRE_NOW, QueueTurn
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.v1 import consume_pb2 as pb
 
@@ -78,7 +78,9 @@ class QueueSettlements(LeaderPart):
             batch.add(own)
         self._own_releases = 0 if own is None else len(own.returned) // 5
         if batch.returned:
-            self._set_due_times(batch.returned, now, settings)
+            self._set_due_times(batch, now, settings)
+        if batch.extended and settings.ack_timeout_ms:
+            self._shorten_extensions(batch.extended, now, settings)
         self.reclaims.redirect(batch)
         if settings.accept_late_acks:
             batch.late_acks = self._late.redirect(batch)
@@ -107,11 +109,25 @@ class QueueSettlements(LeaderPart):
             count += 1
         return count
 
-    def _set_due_times(self, returned: list[int], now: Stamp, settings: QueueSettings) -> None:
+    def _shorten_extensions(self, extended: list[int], now: Stamp, settings: QueueSettings) -> None:
+        """Lets a lease last until the acknowledgement timeout, instead of refusing to extend it."""
+        for at in range(0, len(extended), 2):
+            if (lease := self._queue.leases.get(extended[at])) is not None:
+                held_ms = now.wall_time_ms - (lease.history.delivered_at_ms or now.wall_time_ms)
+                if (left_ms := settings.ack_timeout_ms - held_ms) > EXPIRE_NOW:
+                    extended[at + 1] = min(extended[at + 1] or left_ms, left_ms)
+
+    def _set_due_times(self, batch: SettlementBatch, now: Stamp, settings: QueueSettings) -> None:
         """Replaces the delays of SettleRequests by the wall times of a QueueTurn. A failure without
         a delay gets the backoff of the subscription."""
+        returned, releases_fail = (
+            batch.returned,
+            settings.delays_every_retry and settings.count_every_delivery,
+        )
+        spared = {*batch.undelivered, *batch.interrupted} if releases_fail else set()
         for at in range(0, len(returned), 5):
             lease_id, has_failed, delay = returned[at], returned[at + 3], returned[at + 4]
+            has_failed |= releases_fail and at // 5 not in spared
             delay_ms = delay - 1
             if not delay:
                 lease = self._queue.leases.get(lease_id) if has_failed else None
@@ -138,6 +154,8 @@ class QueueSettlements(LeaderPart):
             turn.reclaimed = self.reclaims.column(batch.reclaimed, backlog.key_order)
         if requeues:
             turn.counts_every_delivery = settings.count_every_delivery
+            if settings.delays_every_retry:
+                turn.expiry_delays_ms = settings.retry_delay_ms, settings.retry_delay_ms_max
             turn.keeps_attempts, turn.reasons = True, tuple(batch.reasons)
             # With keys or late acknowledgements, the leader has to know each record's row.
             has_groups = (groups := backlog.groups) is not None and not groups.is_unused

@@ -14,6 +14,7 @@ from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
 from node.delivery.queue.scheduling.oversized import OversizedRecords
 from node.delivery.queue.scheduling.policy import EligibilityPolicy
 from node.delivery.queue.scheduling.ready_rows import ReadyRows
+from node.delivery.queue.scheduling.ttl_review import TtlReview
 from node.delivery.queue.targeting.available import AvailableRows
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.groups import MessageGroups
@@ -51,6 +52,7 @@ class BacklogIndex:
         self.classifier = Classifier(queue, reader, settings, groups)
         self.delay = DelayPolicy(queue, reader, self.mark_changed)
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
+        self.ttl_review = TtlReview(queue, reader, settings)
         self.oversized = OversizedRecords(self._stale.setdefault)
         self.invalidate = self._stale.setdefault
         self.key_order: KeyOrderPolicy | None = None
@@ -65,8 +67,9 @@ class BacklogIndex:
 
     def configure(self, settings: QueueSettings) -> None:
         self.classifier.configure(settings)
+        self.ttl_review.configure(settings)
         has_groups = settings.message_groups or self.groups is not None
-        self.ready.is_strict = settings.rules is not None or has_groups
+        self.ready.is_strict = settings.is_declared or has_groups
 
     @property
     def has_work(self) -> bool:
@@ -206,6 +209,7 @@ class BacklogIndex:
             else:
                 if row_id not in self._tracked:
                     self.classifier.track(row_id, row)
+                    self.ttl_review.track(row_id, row, self.now_ms)
                     if end := self.classifier.requeue_behind(row):
                         self.ready.requeued_at[row_id] = end
                 self._tracked[row_id] = row

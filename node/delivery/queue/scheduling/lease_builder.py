@@ -35,6 +35,7 @@ class LeaseBuilder:
         *,
         index: int,
         lease_ms: int,
+        lease_ms_max: int = 0,
         capacity: int,
         available: int,
     ) -> None:
@@ -49,6 +50,7 @@ class LeaseBuilder:
         self._sizes = sizes
         self._index = index
         self._lease_ms = lease_ms
+        self._lease_ms_max = lease_ms_max
         self._share = max(1, -(-available // max(1, consumers.weight)))
 
     @property
@@ -179,4 +181,8 @@ class LeaseBuilder:
         self.capacity -= records
         self.count += 1
         session = consumer.session
-        return consumer.number, session.lease_ms if session.HasField("lease_ms") else self._lease_ms
+        lease_ms = session.lease_ms if session.HasField("lease_ms") else self._lease_ms
+        # The node of a pushed consumer applies the timeout, because it must tell the client.
+        if self._lease_ms_max and not consumer.is_shared:
+            lease_ms = min(lease_ms or self._lease_ms_max, self._lease_ms_max)
+        return consumer.number, lease_ms

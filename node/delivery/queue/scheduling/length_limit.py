@@ -120,9 +120,8 @@ class LengthLimit:
 
     def _in_order(self, backlog: BacklogIndex, leaving: Sequence[Eviction]) -> ReadyRows:
         """Returns the ready records, including those that only some consumers may receive."""
-        if not (
-            backlog.suspects or backlog.oversized or (backlog.groups and backlog.groups.parked)
-        ):
+        is_parked = backlog.key_order is not None or (backlog.groups and backlog.groups.parked)
+        if backlog.ready.is_strict and not (backlog.suspects or backlog.oversized or is_parked):
             return backlog.ready
         ready = ReadyRows(is_strict=True)
         self._reader.budget.spend(ROW_US * len(self._queue.waiting))

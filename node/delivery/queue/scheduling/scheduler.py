@@ -41,7 +41,7 @@ from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
-from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
+from node.store.metadata.topics.subscription_settings import QueueSettings
 
 # A node that crashes may have appended records this long after the time that it last saved.
 _UNSAVED_MS_MAX = 30_000
@@ -95,7 +95,7 @@ class LeaseScheduler:
         self.holds_groups = False  # the same, but only for records of message groups
         self.sizes = BatchSizes(reader.store)
         self._length = LengthLimit(queue, reader)
-        # In a declared queue: unleased records for which a consumer had credit when they arrived.
+        # In a queue with rules: unleased records for which a consumer had credit when they arrived.
         self._promised = 0
         self._classify_until = 0  # see `_awaits_classification`
         self._queue = queue
@@ -195,7 +195,9 @@ class LeaseScheduler:
             if backlog.suspects and targeting.is_selecting:
                 self.isolation.waive()  # The isolated consumers might not select them.
                 plan.is_partial, is_synced = True, False
-            if is_synced and not is_reclaiming:
+            if is_synced and not is_reclaiming and self._reviews_ttl(now_ms):
+                plan.is_partial = True
+            elif is_synced and not is_reclaiming:
                 for row_id, bits in late_acks.items():
                     backlog.withhold(row_id, bits)
                 if settings.rules is not None and (due := backlog.delay.take_newly_due()):
@@ -217,6 +219,18 @@ class LeaseScheduler:
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
         return plan
+
+    def _reviews_ttl(self, now_ms: int) -> bool:
+        """Returns whether this turn goes to a changed TTL, and therefore leases nothing."""
+        review, machine = self.backlog.ttl_review, self._store.machine
+        if not review or machine.machine_version < features.POLICIES or not self._can_promote():
+            return False
+        if self.backlog.key_order is not None and self.backlog.key_order.is_indexing:
+            return False
+        self.plan.has_more_work = True
+        if takes_turn := review.takes_turn():
+            self.plan.sorted += review.next_sortings(now_ms)
+        return takes_turn
 
     def _find_inherited_groups(self) -> None:
         """Lets the consumers of an earlier leader keep their groups, even if none is waiting."""
@@ -354,6 +368,7 @@ class LeaseScheduler:
             self.sizes,
             index=index,
             lease_ms=settings.lease_ms,
+            lease_ms_max=settings.ack_timeout_ms,
             capacity=0 if is_paused else settings.leased_records_max - leased,
             available=available,
         )
@@ -374,8 +389,7 @@ class LeaseScheduler:
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self._lease_suspects(leases, now_ms)
         is_scanned = self._review_priorities()
-        rules = settings.rules
-        if rules is None or self._enforce(rules, leases, late_acks, is_scanned=is_scanned):
+        if self._enforce(settings, leases, late_acks, is_scanned=is_scanned):
             self._lease_ready(leases)
             if reserves and self._may_reserve(leases):
                 self._reserve_ready(leases, reserves)
@@ -425,13 +439,15 @@ class LeaseScheduler:
 
     def _enforce(
         self,
-        rules: QueueRules,
+        settings: QueueSettings,
         leases: LeaseBuilder,
         late_acks: Mapping[int, int],
         *,
         is_scanned: bool,
     ) -> bool:
-        """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
+        """Evicts what exceeds the queue's length. Returns whether rows may be leased."""
+        if (rules := settings.rules) is None:
+            return True
         queue, backlog, plan = self._queue, self.backlog, self.plan
         is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
         if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
@@ -456,7 +472,7 @@ class LeaseScheduler:
             return False
         leaving = [*leases.taken, *starmap(Eviction, late_acks.items())]
         room = sys.maxsize
-        if rules.dead_letter_exchange is not None:
+        if settings.keeps_dead_letters:
             room = DEAD_LETTERS_MAX - queue.dead_letter_records
         plan.evicted = tuple(
             self._length.evict(backlog, rules, leaving, room, can_classify=self._can_classify())

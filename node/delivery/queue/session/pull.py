@@ -38,11 +38,11 @@ from node.partition.offset_bits import runs
 from node.partition.queues.lease_deadlines import overdue
 from node.partition.queues.turn import EXPIRE_NOW
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.subscription_settings import (
     QueueSettings,
     check_lease,
-    queue_settings,
 )
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as own
@@ -143,7 +143,7 @@ class PullService:
     ) -> wire.PullResponse:
         """Returns records of one partition, or none if the wait ends first. Raises RequestRefused
         if the request is invalid or no partition answers."""
-        settings = queue_settings(subscription.settings)
+        settings = settings_with_policies(self._router.catalog, subscription)
         request = _leader_request(pull, subscription.subscription_id, session_id, settings)
         partitions = requested_partitions(pull.partitions, topic)
         if pull.selector:
@@ -486,6 +486,7 @@ def _leader_request(
         lease_ms = request.session_timeout_ms
     if lease_ms:
         check_lease("lease_ms", lease_ms)
+        lease_ms = min(lease_ms, settings.ack_timeout_ms or lease_ms)
     message_bytes_max = check_message_bytes(request.max_message_bytes)
     return own.PullPartitionRequest(
         consumer=own.OpenConsumer(

@@ -18,10 +18,12 @@ from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.access import ObjectStore, not_known
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.policies.matching import Subject
+from node.store.metadata.policies.subjects import named_subject, queue_kind
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
-from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.names import SEPARATOR, escape
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -34,7 +36,6 @@ BATCH_BYTES_MAX = 4 << 20
 
 _QUEUES_PER_TURN = 200
 _SPARE_SUBSCRIPTION = "messages"
-_SEPARATOR = "::"  # as in the fully qualified queue names of ActiveMQ Artemis
 _NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
 
 
@@ -175,6 +176,7 @@ class QueueDeclarations:
             is_opening=True,
             attributes=_checked(spec.attributes),
         )
+        subject = named_subject(key, queue_kind(spec.subscription_config.declared), name)
         return o.DeclareQueue(
             put=o.PutObject(
                 kind=QUEUE_KIND,
@@ -185,20 +187,21 @@ class QueueDeclarations:
                 subscription_id=row.subscription_id if row else "",
                 request_id=request_id,
             ),
-            topic=_NO_TOPIC if topic else self._new_topic(topic_name, spec.topic_config),
+            topic=_NO_TOPIC if topic else self._new_topic(topic_name, spec, subject),
             subscription=_new_subscription(topic_name, subscription, spec, topic is None),
         )
 
     def _named_subscription(self, key: str, name: str, spec: QueueSpec) -> tuple[Topic, str] | None:
         """Returns the existing subscription that a name of the form TOPIC::SUBSCRIPTION means."""
-        first, _, last = name.rpartition(_SEPARATOR)
+        first, _, last = name.rpartition(SEPARATOR)
         if not (first and last):
             return None
         topic = self._catalog.topic_by_name(f"{namespace_of(key)}/{escape(first)}")
         row = self._catalog.subscription_by_name(topic.number, escape(last)) if topic else None
         return (topic, row.name) if topic and row and spec.may_name(topic.name) else None
 
-    def _new_topic(self, name: str, overrides: pb.TopicConfig) -> t.CreateTopic:
+    def _new_topic(self, name: str, spec: QueueSpec, queue: Subject) -> t.CreateTopic:
+        overrides = spec.topic_config
         record_bytes = overrides.record_bytes_max or RECORD_BYTES_MAX
         config = pb.TopicConfig(
             retention_consumed=True,
@@ -208,7 +211,7 @@ class QueueDeclarations:
         config.MergeFrom(overrides)
         if wrong := violations(config, feature_level_max=feature_level_of(self._catalog)):
             raise settings.bad_config(*wrong[0])
-        return self._topics.create_command(name, config)
+        return self._topics.create_command(name, config, queue)
 
     def _change(
         self, key: str, change: Callable[[NamedQueue], QueueChange], request_id: int

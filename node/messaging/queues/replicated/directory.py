@@ -15,7 +15,7 @@ from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.public_rows import topic_config
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import SubscriptionKind, namespace_of
-from node.store.metadata.topics.names import unescape
+from node.store.metadata.topics.names import SEPARATOR, unescape
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -86,9 +86,17 @@ class QueueDirectory:
         return next((queue for queue in queues if queue.subscription_id == subscription_id), None)
 
     def names_of(self, subscription_id: str) -> tuple[str, str] | None:
-        """Returns the namespace and the name of the subscription's queue."""
-        queue = self.of_subscription(subscription_id)
-        return None if queue is None else (namespace_of(queue.key), queue.name)
+        """Returns the namespace and the name that the subscription has in dead letters.
+
+        One without a queue name goes by TOPIC::SUBSCRIPTION, which clients can declare.
+        """
+        if (queue := self.of_subscription(subscription_id)) is not None:
+            return namespace_of(queue.key), queue.name
+        row = self._catalog.subscription_by_id(subscription_id)
+        if row is None or (topic := self._catalog.topic(row.topic)) is None:
+            return None
+        namespace, _, short = topic.name.partition("/")
+        return namespace, SEPARATOR.join(unescape(one) or one for one in (short, row.name))
 
     def name_of(self, topic: str, subscription: str) -> str:
         """Returns the name of the subscription's queue, or an empty string if it is none."""

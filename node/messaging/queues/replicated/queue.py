@@ -19,6 +19,9 @@ from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall, QueueViews
 from node.messaging.queues.spec import QueueChange, QueueSpec
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.store.metadata.policies.matching import policies_of
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.queue_settings import (
     config_of,
@@ -27,6 +30,7 @@ from node.store.metadata.topics.queue_settings import (
     subscription_config_of,
 )
 from node.store.metadata.topics.subscription_settings import (
+    QueueSettings,
     bad_config,
     effective_config,
     uses_selection,
@@ -98,14 +102,27 @@ class ReplicatedQueue:
         config = effective_config(self._row.subscription_config)
         return config.shows_delivery_count or config.HasField("delivery_limit")
 
+    def ack_timeout_ms(self) -> int:
+        settings = self._settings_in_force()
+        return 0 if settings is None else settings.ack_timeout_ms
+
+    def keeps_rejected(self) -> bool:
+        settings = self._settings_in_force()
+        return settings is not None and settings.keeps_dead_letters
+
+    def _settings_in_force(self) -> QueueSettings | None:
+        catalog = self._services.router.catalog
+        row = catalog.subscription_by_id(self._row.subscription_id)
+        return None if row is None else settings_with_policies(catalog, row)
+
     def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
         sources = self._services.sources
         return sources.of(self._row, self._count_ready, priority=priority, options=options)
 
     def settings(self) -> pb.QueueInfo:
         """Describes the queue without its counts."""
-        config = self._row.subscription_config
-        return pb.QueueInfo(
+        config, catalog = self._row.subscription_config, self._services.router.catalog
+        info = pb.QueueInfo(
             name=self.name,
             namespace=namespace_of(self.key),
             config=config_of(config),
@@ -113,6 +130,10 @@ class ReplicatedQueue:
             topic=self._row.topic,
             subscription=self.subscription,
         )
+        row = catalog.subscription_by_id(self._row.subscription_id)
+        if row is not None and (policies := policies_of(catalog)):
+            policies.matching(queue_subject(catalog, row)).name_in(info)
+        return info
 
     async def count(
         self, call: Call, deadline: Deadline, *, renew: bool, is_poll: bool = False
@@ -206,8 +227,9 @@ class ReplicatedQueue:
         return info
 
     def _may_be_unwanted(self) -> bool:
-        config = effective_config(self._row.subscription_config)
-        return config.auto_delete or config.idle_expiry_ms > 0
+        settings = self._settings_in_force()
+        rules = None if settings is None else settings.rules
+        return settings is None or bool(rules and (rules.auto_delete or rules.idle_expiry_ms))
 
     async def _quiesce(self) -> None:
         """Completes this node's settlements and gives back what it has leased ahead, so that a

@@ -18,7 +18,7 @@ class HeldMessage:
 
     data: bytes  # a serialized Record, unless the message is in a page
     place: int  # Lower ones are delivered first.
-    body_bytes: int  # 0 unless the queue limits their sum
+    body_bytes: int
     expires_at: float  # in the loop's time
     page: SpillPage | None = None
     index: int = 0  # among the page's entries
@@ -85,7 +85,16 @@ class ReadyMessages:
     with a place and its entry when a message becomes ready or moves to another entry.
     """
 
-    __slots__ = ("_arrivals", "_count", "_heap", "_last_runs", "_stale", "body_bytes", "on_push")
+    __slots__ = (
+        "_arrivals",
+        "_count",
+        "_heap",
+        "_last_runs",
+        "_limit",
+        "_stale",
+        "body_bytes",
+        "on_push",
+    )
 
     def __init__(self) -> None:
         self.body_bytes = self._count = self._stale = 0
@@ -93,6 +102,7 @@ class ReadyMessages:
         self._heap: list[tuple[int, HeldMessage | SpilledRun]] = []
         self._arrivals: dict[int, int] = {}  # by priority
         self._last_runs: dict[int, SpilledRun] = {}  # by priority
+        self._limit: tuple[dict[int, int], float] | None = None  # See `limit_expiry`.
 
     def __len__(self) -> int:
         return self._count
@@ -118,8 +128,20 @@ class ReadyMessages:
         arrivals = self._arrivals[priority] = self._arrivals.get(priority, 0) + 1
         return arrivals - (priority << 52)
 
+    def limit_expiry(self, at: float) -> None:
+        """Lets the present messages expire by this time at the latest, once they are the head."""
+        self._limit = dict(self._arrivals), at
+
     def head(self) -> HeldMessage | SpilledRun | None:
         """Returns a run only if its page has to be loaded first."""
+        head = self._head()
+        if self._limit is not None and isinstance(head, HeldMessage):
+            (arrived, at), (level, arrival) = self._limit, divmod(head.place, 1 << 52)
+            if arrival <= arrived.get(-level, 0):
+                head.expires_at = min(head.expires_at, at)
+        return head
+
+    def _head(self) -> HeldMessage | SpilledRun | None:
         while self._heap and not self._heap[0][1].has(self._heap[0][0]):
             heapq.heappop(self._heap)
         if not self._heap:

@@ -87,7 +87,7 @@ class InMemoryQueue:
         self.target = target
         self.name = target.name
         self.key = target.key
-        self.config = config
+        self.declared = config
         self.is_closed = False
         self.used_bytes = 0
         self.unsettled_count = 0
@@ -104,14 +104,34 @@ class InMemoryQueue:
         self._targeted: TargetedConsumers | None = None
         self._is_wanted = record_predicate("", config.selector)
         self._has_exclusive_consumer = False
-        self._ttl_ms = config.message_ttl_ms if config.HasField("message_ttl_ms") else inf
-        self._length_max = config.length_max if config.HasField("length_max") else inf
-        self._bytes_max = config.length_bytes_max if config.HasField("length_bytes_max") else inf
-        self._rejects_overflow = config.overflow in _REJECTING
+        self._apply(config, (0, 0))
+        self._retrying = 0  # the messages that wait for their retry delay
         self._reserved_length = self._reserved_body_bytes = self._reserved_size = 0
         self._expiry: asyncio.TimerHandle | None = None
         self._expiry_at = inf
         self._idle: asyncio.TimerHandle | None = None
+
+    def _apply(self, config: pb.QueueConfig, retry_delays_ms: tuple[int, int]) -> None:
+        self.config, self._retry_delays_ms = config, retry_delays_ms
+        self._ttl_ms = config.message_ttl_ms if config.HasField("message_ttl_ms") else inf
+        self._length_max = config.length_max if config.HasField("length_max") else inf
+        self._bytes_max = config.length_bytes_max if config.HasField("length_bytes_max") else inf
+        self._rejects_overflow = config.overflow in _REJECTING
+
+    def configure(self, config: pb.QueueConfig, retry_delays_ms: tuple[int, int]) -> None:
+        """Takes the settings that policies give to the queue.
+
+        Messages do not keep their time of arrival, so a lower TTL counts from now for them.
+        """
+        if self.is_closed or (config, retry_delays_ms) == (self.config, self._retry_delays_ms):
+            return
+        ttl_ms, idle_expiry_ms, now = self._ttl_ms, self.config.idle_expiry_ms, self._loop.time()
+        self._apply(config, retry_delays_ms)
+        if self._ttl_ms != ttl_ms:
+            self._ready.limit_expiry(now + self._ttl_ms / 1000)
+        if config.idle_expiry_ms != idle_expiry_ms:
+            self.touch()
+        self._advance(now)
 
     @property
     def message_count(self) -> int:
@@ -119,7 +139,7 @@ class InMemoryQueue:
 
     @property
     def delayed_count(self) -> int:
-        return len(self._delayed)
+        return len(self._delayed) + self._retrying
 
     @property
     def consumer_count(self) -> int:
@@ -138,7 +158,7 @@ class InMemoryQueue:
         if self._is_wanted is not None and not self._is_wanted(record):
             return Reservation(0, 0, 0)
         size, refused = len(data) + MESSAGE_OVERHEAD_BYTES, None
-        body_bytes = 0 if self._bytes_max == inf else len(record.value)
+        body_bytes = len(record.value)
         if self._rejects_overflow and self._is_full(body_bytes):
             # As in `put`, messages that go straight to a consumer do not count.
             is_awaited = is_alone and not self._ready and self._consumers.room(1, 1)
@@ -172,7 +192,7 @@ class InMemoryQueue:
             return self._delay(data, now + record.delay_ms / 1000, is_committed)
         if self._targeted is None and self._has_group(record, data):
             self._targeted = self._begin_targeting()
-        body_bytes = 0 if self._bytes_max == inf else len(record.value)
+        body_bytes = len(record.value)  # A policy may limit their sum later.
         receiver = None
         # A message that goes straight to a consumer never counts towards the length.
         is_over = self._rejects_overflow and not is_committed and self._is_full(body_bytes)
@@ -339,7 +359,7 @@ class InMemoryQueue:
         """Keeps no reason, and never loses a settlement."""
         if self.is_closed:
             return
-        config = self.config
+        config, (first_ms, longest_ms) = self.config, self._retry_delays_ms
         for message in receipts:
             if not message.is_unsettled:
                 continue
@@ -356,9 +376,19 @@ class InMemoryQueue:
                 self._ready.push(message)
             elif config.HasField("delivery_limit") and message.deliveries > config.delivery_limit:
                 self._drop(message, pb.DEATH_REASON_DELIVERY_LIMIT)
+            elif first_ms:
+                self._retrying += 1
+                delay_ms = min(first_ms << min(message.deliveries - 1, 40), longest_ms)
+                self._loop.call_later(delay_ms / 1000, self._retry, message)
             else:
                 self._ready.push(message)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN) or self._targeted is not None:
+            self._advance(self._loop.time())
+
+    def _retry(self, message: HeldMessage) -> None:
+        self._retrying -= 1
+        if not self.is_closed:
+            self._ready.push(message)
             self._advance(self._loop.time())
 
     def enlist(
@@ -572,6 +602,8 @@ class InMemoryQueue:
             message, reason = letters[0]
             if message.page is not None and message.page.is_lost:
                 self._host.counters.transient_unreadable_messages += 1
+            elif not self.config.HasField("dead_letter_exchange"):
+                pass  # Its policy was deleted meanwhile.
             elif not self._host.has_dead_letter_room:
                 self._resume_after(_DEAD_LETTER_PAUSE_S)
                 return

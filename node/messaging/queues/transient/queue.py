@@ -50,6 +50,12 @@ class ExclusiveQueue:
     def is_closed(self) -> bool:
         return self._own().is_closed
 
+    def ack_timeout_ms(self) -> int:
+        return self._own().config.ack_timeout_ms
+
+    def keeps_rejected(self) -> bool:
+        return self._own().config.HasField("dead_letter_exchange")
+
     def close(self) -> None:
         """Deletes the queue at once. Its name leaves the catalog in the background."""
         self._own().close()
@@ -71,7 +77,7 @@ class ExclusiveQueue:
     async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
         assert spec.config is not None, "an exclusive queue has typed settings"
         if (info := await self.describe(call, renew=True)) is not None:
-            refuse_other_config(self.name, asked=spec.config, current=self._own().config)
+            refuse_other_config(self.name, asked=spec.config, current=self._own().declared)
         return info
 
     async def purge(self, call: Call) -> int | None:

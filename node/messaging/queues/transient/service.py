@@ -9,11 +9,13 @@ from functools import partial
 from cluster import features
 from cluster.api import Cluster, peer_method
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.leading import while_leading
 from node.base.background.timing import RETRY_S
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.messaging.queues.transient import directory
 from node.messaging.queues.transient.budget import TransientBudget
@@ -33,6 +35,8 @@ from node.store.metadata.objects.access import ObjectStore
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.queues import exclusive_config
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape
 from node.store.storage.spill_files import SpillFiles
@@ -86,6 +90,9 @@ class TransientQueues:
         self._declared: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
         self._declaring = 0
         self._checked_version = 0
+        self._policy_changes = objects.catalog.policy_changes
+        self._policy_updates = KeyedTasks(tasks, "transient policies")
+        router.watch_catalog(self._catalog_changed)
         self._links: dict[int, TransientLink] = {}
         self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
         cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
@@ -277,9 +284,25 @@ class TransientQueues:
         if owner.is_closed:
             raise _owner_closed()
         queue = self._held[target.token] = InMemoryQueue(target, config, self)
+        if policies_of(self._objects.catalog):
+            self._apply_policies(queue)
         self._owners[queue] = owner
         owner.queues[queue] = None
         return queue
+
+    def _apply_policies(self, queue: InMemoryQueue) -> None:
+        matched = policies_of(self._objects.catalog).matching(queue.target.subject(queue.declared))
+        queue.configure(*exclusive_config(queue.declared, matched))
+
+    def _catalog_changed(self) -> None:
+        if self._held and self._policy_changes != self._objects.catalog.policy_changes:
+            self._policy_updates.start("", self._follow_policies)
+
+    async def _follow_policies(self) -> None:
+        while self._policy_changes != self._objects.catalog.policy_changes:
+            self._policy_changes = self._objects.catalog.policy_changes
+            async for queue in PacedItems(self.queues, MATCHED_PER_TURN):
+                self._apply_policies(queue)
 
     def _close_lost(self) -> None:
         """Ends the queues whose objects were deleted while this node could not be heard."""

@@ -74,7 +74,9 @@ class Feed:
         self.priority = sink.options.priority
         self.is_auto_ack = sink.options.is_auto_ack
         self.room = sink.room
-        self.drops_rejected = False
+        # Policies can change the answers of these two at any time.
+        self.keeps_rejected: Callable[[], bool] = lambda: True
+        self.ack_timeout_ms: Callable[[], int] = lambda: 0
         self.checks_expiry = False  # A queue in memory knows only times to live.
         self.held = 0  # the messages that it has delivered and that are not settled yet
         # This returns whether a message may arrive soon, where the source's count is not enough.
@@ -86,6 +88,10 @@ class Feed:
         self._own_prefix = f"{parts.connection_id}:" if is_no_local else ""
         self._consumption: Attachment | None = None
         self._skipped: list[Any] = []
+
+    @property
+    def drops_rejected(self) -> bool:
+        return not self.keeps_rejected()
 
     def attached(self, consumption: Attachment) -> None:
         self._consumption, self.source = consumption, consumption.source
@@ -111,7 +117,7 @@ class Feed:
             self._skip(receipt)
             return
         self.held += not self.is_auto_ack
-        kept = record if self.drops_rejected and not self.origin.topic else None
+        kept = record if not self.origin.topic and self.drops_rejected else None
         delivered = Delivered(self, receipt, message.message_id, count, kept)
         self._sink.accept(message, delivered, count - 1)
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
-from node.api.destinations.calls import NamedQueue, Topic, dead_letters
+from node.api.destinations.calls import NamedQueue, Topic
 from node.api.destinations.directory import (
     DEAD_LETTER_QUEUE,
     DIRECT_SUFFIX,
@@ -214,9 +214,12 @@ class FeedAttacher:
         if isinstance(storage, NamedQueue):
             if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
                 await self._api.find_queue(storage.name, context)
-            feed.drops_rejected = not dead_letters(storage) and storage.name != DEAD_LETTER_QUEUE
+            handle = self._api.handle(storage)
+            feed.ack_timeout_ms = handle.ack_timeout_ms
+            if storage.name != DEAD_LETTER_QUEUE:
+                feed.keeps_rejected = handle.keeps_rejected
             consumption = await self._parts.api.consuming.consume(
-                self._api.handle(storage),
+                handle,
                 feed,
                 context,
                 selector=self._queue_selector,
@@ -239,7 +242,7 @@ class FeedAttacher:
             self._subscription.on_stop.append(partial(topic.unsubscribe, queue))
         origin = FeedOrigin(queue.storage_id, member, True, queue=str(member))
         feed = Feed(self._subscription, origin, self._parts)
-        feed.checks_expiry, feed.drops_rejected = True, not member.is_topic
+        feed.checks_expiry, feed.keeps_rejected = True, lambda: member.is_topic
         consumption = await self._parts.api.consuming.consume(
             queue,
             feed,

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from itertools import takewhile
 
 from node.api.admin.connections.calls import ConsumerState
+from node.api.queues.ack_timeouts import AckWatch
 from node.api.queues.consuming import Disposition
 from node.api.queues.ledger import (
     DeliveryLedger,
@@ -19,7 +20,7 @@ from node.base.background.timing import wait_at_most
 from node.base.filters.jms_fields import EXPIRED_CAUSE
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.protocols.activemq.destinations.errors import DestinationError, error_of
+from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.feeds import Delivered, Feed
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import Receiver, SubscribeOptions
@@ -73,6 +74,7 @@ class Subscription:
         self._transactions = transactions
         self._tags = tags
         self._ledger: DeliveryLedger[Delivered] = DeliveryLedger()
+        self._ack_watch = AckWatch(self._ledger, self._timed_out)
         self._phase = _NEW
         self._is_wake_due = False
         self._wakes = 0
@@ -181,6 +183,7 @@ class Subscription:
         has acknowledged stay with it.
         """
         self._stop(_CLOSED)
+        self._parts.api.ack_timeouts.remove(self._ack_watch)
         while self.on_close:
             self.on_close.pop()()
         seen = taken = self._ledger.take_all()
@@ -214,6 +217,8 @@ class Subscription:
             feed.stop()
             return
         self.feeds[key] = feed
+        if not self.options.is_auto_ack:
+            self._parts.api.ack_timeouts.add(self._ack_watch, feed)
         if self._phase is _RUNNING:
             feed.wake()
 
@@ -264,6 +269,12 @@ class Subscription:
             self._settlements.touch(feed.source)
         while self.on_stop:
             self.on_stop.pop()()
+
+    def _timed_out(self, feed: Feed, timeout_ms: int) -> None:
+        """Returns the messages at once, since a client that is stuck may not close the consumer."""
+        text = f"a message of {feed.origin.destination} was not acknowledged within {timeout_ms} ms"
+        self.fail(DestinationError(Problem.UNAVAILABLE, text))
+        self._settlements.settle(self._ledger.take_all(), Disposition.REQUEUE)
 
     def _wake_all(self) -> None:
         self._is_wake_due = False

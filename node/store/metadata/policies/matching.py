@@ -14,6 +14,7 @@ from node.store.metadata.policies.patterns import NamePattern, compile_pattern
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.queues_pb2 import QueueInfo
 
 # A scan of all resources pauses after this many, since each may be matched against every policy.
 MATCHED_PER_TURN = 64
@@ -42,6 +43,10 @@ class Matched(NamedTuple):
 
     policy: pb.Policy | None = None
     operator: pb.Policy | None = None
+
+    def name_in(self, info: QueueInfo | pb.GetEffectiveSettingsResponse) -> None:
+        info.policy_name = self.policy.name if self.policy else ""
+        info.operator_policy_name = self.operator.name if self.operator else ""
 
 
 UNMATCHED = Matched()

@@ -9,7 +9,9 @@ from node.store.metadata.policies.matching import UNMATCHED, Matched, policies_o
 from node.store.metadata.policies.precedence import (
     DEAD_LETTER_FIELDS,
     DEFAULT,
+    OPERATOR,
     OWN,
+    POLICY,
     QUEUE_FIELDS,
     Settings,
     Sourced,
@@ -22,6 +24,7 @@ from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.subscription_settings import (
     IDLE_EXPIRY_MS_MIN,
+    RETRY_DELAY_MS_LONGEST,
     QueueRules,
     QueueSettings,
     queue_settings,
@@ -45,8 +48,8 @@ def settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSett
         return queue_settings(row.settings)
     settings, topic = queue_settings(current.settings), catalog.topic(row.topic)
     if topic and (matched := policies.matching(queue_subject(catalog, current))) != UNMATCHED:
-        values = {name: one.value for name, one in subscription_values(current, matched).items()}
-        settings = _with_values(settings, values, max(topic.partitions, topic.pending_partitions))
+        found = subscription_values(current, matched)
+        settings = _with_values(settings, found, max(topic.partitions, topic.pending_partitions))
     catalog.policy_results[row.subscription_id] = settings
     return settings
 
@@ -89,6 +92,20 @@ def exclusive_values(declared: QueueConfig, matched: Matched) -> Settings:
     return _completed(with_source(own, OWN), matched, own, declared, takes_exchange=True)
 
 
+def exclusive_config(
+    declared: QueueConfig, matched: Matched
+) -> tuple[QueueConfig, tuple[int, int]]:
+    """Returns the settings of an exclusive queue, and its first and its longest retry delay."""
+    values = {name: one.value for name, one in exclusive_values(declared, matched).items()}
+    first_ms = values.pop("retry_delay_ms", 0)
+    longest_ms = values.pop("retry_delay_ms_max", max(first_ms, RETRY_DELAY_MS_LONGEST))
+    config = QueueConfig()
+    config.CopyFrom(declared)
+    for name, value in values.items():
+        setattr(config, name, value)
+    return config, (first_ms, longest_ms)
+
+
 def _completed(
     base: Settings,
     matched: Matched,
@@ -107,7 +124,8 @@ def _completed(
     return settings
 
 
-def _with_values(settings: QueueSettings, values: dict[str, Any], partitions: int) -> QueueSettings:
+def _with_values(settings: QueueSettings, found: Settings, partitions: int) -> QueueSettings:
+    values = {name: one.value for name, one in found.items()}
     idle_expiry_ms = settings.idle_expiry_ms
     rules = {name: values[name] for name in _RULE_FIELDS if name in values}
     if "idle_expiry_ms" in rules and (partitions > 1 or not settings.is_declared):
@@ -124,4 +142,7 @@ def _with_values(settings: QueueSettings, values: dict[str, Any], partitions: in
         retry_delay_ms=values["retry_delay_ms"],
         retry_delay_ms_max=values["retry_delay_ms_max"],
         idle_expiry_ms=idle_expiry_ms,
+        by_policy=frozenset(
+            name for name, one in found.items() if one.source in (POLICY, OPERATOR)
+        ),
     )

@@ -14,6 +14,8 @@ from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import QueueConfig
 
+_SUBSCRIBER_ATTRIBUTE = "activemq"
+
 
 def named_subject(key: str, kind: ResourceKind, given_name: str = "") -> Subject:
     """Takes an escaped name with its namespace. Only a hashed one needs the `given_name`."""
@@ -35,11 +37,14 @@ def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
     kind = queue_kind(SubscriptionConfig.FromString(row.settings).declared)
     if (stored := catalog.queue_object_of(row.subscription_id)) is None:
         return named_subject(topic.name, kind)
-    return named_subject(stored.name, kind, _definition(stored).name)
+    definition = _definition(stored)
+    if definition.owns_topic and _SUBSCRIBER_ATTRIBUTE in definition.attributes:
+        return None  # Its member queues have the messages and the consumers, so it looks unused.
+    return named_subject(stored.name, kind, definition.name)
 
 
 def topic_subject(catalog: TopicTables, topic: Topic) -> Subject | None:
-    """A topic that was created for a queue is that queue."""
+    """A topic that was created for a queue counts as that queue."""
     if topic.is_internal:
         return None
     if (row := owning_queue(catalog, topic)) is not None:

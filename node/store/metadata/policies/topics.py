@@ -25,12 +25,15 @@ from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredExchange
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
 from node.store.metadata.topics.topic_settings import TopicSettings, settings_of_number
+from node.v1 import catalog_pb2
 from quorumq.v1.admin_pb2 import TopicConfig
 
 _FACTOR, _ALTERNATE = "replication_factor", "alternate_exchange"
 
 
-def topic_values(topic: Topic, subject: Subject | None, matched: Matched) -> Settings:
+def topic_values(
+    topic: Topic | catalog_pb2.Topic, subject: Subject | None, matched: Matched
+) -> Settings:
     """Returns what applies to a topic under these policies.
 
     A queue's topic takes no retention from them, which would delete the backlog unnoticed. Nor

@@ -12,6 +12,7 @@ from node.store.metadata.topics.model import is_short_name
 
 NAME_BYTES_MAX = 1_000
 DEAD_LETTER_QUEUE = "ActiveMQ.DLQ"  # of JMS and STOMP clients, in each namespace
+SEPARATOR = "::"  # in TOPIC::SUBSCRIPTION, as in the queue names of ActiveMQ Artemis
 
 _ESCAPED, _HASHED = ".esc", ".sha"
 _LENGTH_MAX = 200

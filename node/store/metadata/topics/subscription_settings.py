@@ -28,6 +28,7 @@ LEASE_MS_MIN, _LEASE_MS_MAX = 1_000, 43_200_000
 _YEAR_MS = 31_536_000_000
 IDLE_EXPIRY_MS_MIN, IDLE_EXPIRY_MS_MAX = 5_000, _YEAR_MS
 RETRY_DELAY_MS_MAX = _YEAR_MS
+RETRY_DELAY_MS_LONGEST = 60_000  # the default of `retry_delay_ms_max`
 
 # The defaults that do not depend on other settings, by kind of subscription.
 _DEFAULTS: dict[int, dict[str, int]] = {
@@ -36,7 +37,7 @@ _DEFAULTS: dict[int, dict[str, int]] = {
         "idle_expiry_ms": 0,
         "lease_ms": 0,
         "retry_delay_ms": 1_000,
-        "retry_delay_ms_max": 60_000,
+        "retry_delay_ms_max": RETRY_DELAY_MS_LONGEST,
         "leased_records_max": 100_000,
     },
 }
@@ -133,6 +134,21 @@ class QueueSettings:
     rules: QueueRules | None = None
     is_declared: bool = False  # DeclareQueue created it, so it has rules and a strict order.
     ack_timeout_ms: int = 0
+    by_policy: frozenset[str] = frozenset()  # the fields of PolicySettings that a policy decides
+
+    @property
+    def message_ttl_ms(self) -> int | None:
+        return None if self.rules is None else self.rules.message_ttl_ms
+
+    @property
+    def delays_every_retry(self) -> bool:
+        """Whether expired leases and counted releases wait too, which are the only failures that
+        some protocols have."""
+        return self.retry_delay_ms > 0 and "retry_delay_ms" in self.by_policy
+
+    @property
+    def keeps_dead_letters(self) -> bool:
+        return self.gives_up_expired or bool(self.dead_letter_topic)
 
     @property
     def gives_up_expired(self) -> bool:
@@ -152,7 +168,7 @@ class QueueSettings:
         return min(self.retry_delay_ms << min(failed_attempts, 40), self.retry_delay_ms_max)
 
 
-_DERIVED_FIELDS = ("rules", "is_declared", "ack_timeout_ms")
+_DERIVED_FIELDS = ("rules", "is_declared", "ack_timeout_ms", "by_policy")
 _QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
 _FIELDS = {
     pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
