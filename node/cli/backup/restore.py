@@ -11,6 +11,7 @@ import hashlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -25,7 +26,7 @@ from node.cli.backup.calls import BackupCalls, ClusterCatalog
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import Manifest, TopicFiles
 from node.cli.backup.store import BackupStore
-from node.cli.backup.topology import restored_bindings
+from node.cli.backup.topology import policies_in, restored_bindings
 from node.cli.backup.transfer import Pace, TransferProgress
 from node.cli.backup.translation import Translation
 from node.cli.backup.verify import verify
@@ -33,9 +34,14 @@ from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog import PRODUCER_ID_MARGIN
 from node.store.metadata.holding_queues import holding_key, topic_of
 from node.store.metadata.objects.model import QUEUE_KIND, SCHEDULE_KIND
+from node.store.metadata.policies.matching import PolicySet, ResourceKind, stored_policy
+from node.store.metadata.policies.precedence import OWN
+from node.store.metadata.policies.subjects import named_subject
+from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.restore.commands import restore_mark
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
+from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1.admin_pb2 import TopicConfig
 
 Row = TypeVar("Row", bound=Message)
@@ -71,6 +77,7 @@ class BackupRestore:
     progress: TransferProgress
     warnings: list[str] = field(default_factory=list)
     _catalog: pb.BackupCatalog = field(default_factory=pb.BackupCatalog)
+    _policies: PolicySet = field(default_factory=lambda: PolicySet(()))  # after the restore
 
     @property
     def _restore_id(self) -> str:
@@ -80,6 +87,7 @@ class BackupRestore:
         self._catalog = await asyncio.to_thread(reader.read_catalog, self.store, self.backup)
         target = await self.calls.catalog(("topics", "objects", "exchanges"))
         self._warn_of_omissions(target)
+        self._choose_policies(target)
         topics = self._plan(target)
         pending = [topic for topic in topics if not topic.was_restored]
         if topics and not pending:
@@ -109,6 +117,23 @@ class BackupRestore:
             f"the cluster lacks the {one}. Dead letters wait for a missing topic, but an exchange"
             " drops those that it cannot route"
             for one in inventory.absent_targets(self._catalog, numbers, target.rows)
+        )
+
+    def _choose_policies(self, target: ClusterCatalog) -> None:
+        """Only a whole backup brings its policies. Single topics get those of the cluster."""
+        for row in self._catalog.objects if self.clears_retention else ():
+            if (policy := stored_policy(row.kind, row.name, row.value)) is not None:
+                policy.settings.ClearField("retention_ms")
+                row.value = policy.SerializeToString(deterministic=True)
+        saved, present = policies_in(self._catalog).policies, policies_in(target.rows).policies
+        taken = {(one.namespace, one.name, one.is_operator) for one in present}
+        absent = [one for one in saved if (one.namespace, one.name, one.is_operator) not in taken]
+        self._policies = PolicySet(present if self.names else [*present, *absent])
+        namespaces = {name.partition("/")[0] for name in self.names}
+        self.warnings += (
+            f"the cluster lacks the policy {one.name} of namespace {one.namespace}"
+            for one in absent
+            if one.namespace in namespaces
         )
 
     def _plan(self, target: ClusterCatalog) -> list[RestoredTopic]:
@@ -176,11 +201,25 @@ class BackupRestore:
         if self.clears_retention:
             config.ClearField("retention_ms")
             row.settings = config.SerializeToString(deterministic=True)
-        elif 0 < config.retention_ms < time.time() * 1000 - self.backup.began_at_ms:
+        subject = named_subject(row.name, ResourceKind.TOPIC)
+        if row.topic_id in self._queue_topics:
+            subject = subject._replace(kind=ResourceKind.CLASSIC_QUEUE)
+        values = topic_values(row, subject, self._policies.matching(subject))
+        retention_ms, source = values.get("retention_ms", (0, OWN))
+        if 0 < retention_ms < time.time() * 1000 - self.backup.began_at_ms:
+            advice = "restore it with --clear-retention"
+            if source != OWN and (self.names or self.clears_retention):
+                advice = "change the cluster's policy and restore it again"
             self.warnings.append(
                 f"the backup is older than the retention_ms of {row.name}, so its records expire at"
-                " once. To keep them, restore it with --clear-retention"
+                f" once. To keep them, {advice}"
             )
+
+    @cached_property
+    def _queue_topics(self) -> set[str]:
+        """Returns the ids of the topics that were created for named queues."""
+        queues = (row for row in self._catalog.objects if row.kind == QUEUE_KIND)
+        return {row.topic_id for row in queues if QueueDefinition.FromString(row.value).owns_topic}
 
     async def _begin(self, topic: RestoredTopic) -> None:
         rows = [row for row in self._catalog.subscriptions if row.topic == topic.row.number]

@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from node.store.metadata.policies.matching import PolicySet, stored_policy
+from node.store.metadata.policies.precedence import values_of
 from node.store.metadata.routing.model import PREDECLARED
 from node.store.metadata.topics.subscription_settings import effective_config
 from node.v1.backup_pb2 import BackupCatalog
@@ -17,6 +19,11 @@ class DeadLetterRoute(NamedTuple):
     namespace: str
     exchange: str
     routing_key: str  # It is empty if the messages keep their own.
+
+
+def policies_in(catalog: BackupCatalog) -> PolicySet:
+    found = (stored_policy(row.kind, row.name, row.value) for row in catalog.objects)
+    return PolicySet(filter(None, found))
 
 
 def dead_letter_exchanges(catalog: BackupCatalog) -> dict[int, DeadLetterRoute]:
@@ -41,6 +48,9 @@ def _passed_by_dead_letters(catalog: BackupCatalog) -> set[tuple[str, str]]:
         if not binding.queue_key:
             following[binding.namespace, binding.source].append(binding.destination)
     reached = {(one.namespace, one.exchange) for one in dead_letter_exchanges(catalog).values()}
+    for policy in policies_in(catalog).policies:  # It may match any queue or exchange.
+        names = values_of(policy.settings, ("dead_letter_exchange", "alternate_exchange")).values()
+        reached.update((policy.namespace, name) for name in names)
     waiting = list(reached)
     while waiting:
         namespace, name = waiting.pop()
