@@ -1,0 +1,105 @@
+"""Tests what becomes of waiting messages when a policy changes, also across a failover."""
+
+import asyncio
+
+import pytest
+
+from quorumq.v1 import messaging_pb2 as messaging
+from tests.simulation.api.adapters import ANYONE, api_of, simulated
+from tests.simulation.api.declared import Declared, declared, numbers
+from tests.simulation.api.test_routed_letters import create
+from tests.simulation.policies.harness import delete_policy, set_policy
+
+
+@simulated(nodes=1)
+async def test_waiting_messages_follow_a_lower_a_higher_and_a_deleted_ttl(cluster):
+    queue = await declared(cluster, message_ttl_ms=100_000)
+    await queue.publish(b"returned", b"old")
+    await queue.publish(b"delayed", delay_ms=18_000)
+    await queue.publish(b"own ttl", ttl_ms=50_000)
+    await queue.settle(await queue.get(), release={})
+    await asyncio.sleep(20)
+    await queue.publish(b"new", b"newer")
+    await queue.publish(b"short", ttl_ms=5_000)
+    held = await queue.get(0)
+    await set_policy(cluster, message_ttl_ms=10_000)
+    await queue.settle(held, release={})
+    await asyncio.sleep(1)
+    assert (await queue.info()).ready_messages == 4
+    await set_policy(cluster, message_ttl_ms=30_000)
+    await asyncio.sleep(20)
+    await delete_policy(cluster)
+    await asyncio.sleep(20)
+    assert await queue.values() == [b"delayed", b"new", b"newer"]
+
+
+@simulated(nodes=1)
+async def test_a_reviewed_message_keeps_its_attempts(cluster):
+    queue = await declared(cluster)
+    await queue.publish(b"job")
+    await queue.settle(await queue.get(), release={})
+    await set_policy(cluster, message_ttl_ms=10_000)
+    await asyncio.sleep(1)
+    (again,) = await queue.get()
+    assert again.delivery_count == 2
+    await queue.settle([again], release={})
+    await asyncio.sleep(10)
+    assert await queue.values() == []
+
+
+@pytest.mark.longer
+@simulated
+async def test_a_new_leader_applies_a_ttl_that_its_predecessor_never_saw(cluster):
+    queue = await declared(cluster, message_ttl_ms=900_000)
+    for _ in range(20):
+        await queue.publish(*numbers(500))
+        await asyncio.sleep(0.3)
+    await asyncio.sleep(60)
+    await queue.publish(b"new")
+    await queue.avoid_leader().crash()
+    await set_policy(cluster, via=queue.via, message_ttl_ms=50_000)
+    await asyncio.sleep(10)
+    assert await queue.values() == [b"new"]
+
+
+@simulated(nodes=1)
+async def test_a_subscription_keeps_its_priorities_and_its_dead_letter_topic(cluster):
+    await create(cluster, "failed")
+    await create(cluster, "jobs", queue={"dead_letter_topic": "failed"})
+    await set_policy(cluster, "^jobs$", length_max=2)
+    jobs = Declared(cluster, "jobs")
+    await jobs.publish(b"excess", b"low")
+    await jobs.publish(b"last")
+    await asyncio.sleep(1)
+    await set_policy(cluster, "^jobs$", length_max=9)
+    await jobs.publish(b"urgent", priority=5)
+    await asyncio.sleep(1)
+    assert await jobs.values() == [b"urgent", b"low", b"last"]
+    assert await Declared(cluster, "failed").values() == [b"excess"]
+
+
+@simulated(nodes=1)
+async def test_a_dead_letter_does_not_circulate_through_its_own_topic(cluster):
+    await create(cluster, "jobs", "workers")
+    queue = await declared(cluster, "jobs")
+    route = {"dead_letter_exchange": "", "dead_letter_routing_key": "jobs"}
+    await set_policy(cluster, message_ttl_ms=1_000, **route)
+    await queue.publish(b"job")
+    await asyncio.sleep(30)
+    assert cluster.leader(queue.group_id).store.machine.next_offset <= 3
+
+
+@simulated(nodes=1)
+async def test_an_extension_ends_at_the_acknowledgement_timeout(cluster):
+    queue = await declared(cluster)
+    await set_policy(cluster, ack_timeout_ms=40_000)
+    await queue.publish(b"job")
+    (held,) = await queue.get()
+    await asyncio.sleep(20)
+    extension = messaging.Settlement(receipts=[held.receipt], extend={"lease_ms": 60_000})
+    response = await api_of(cluster).settle(messaging.AckRequest(settlements=[extension]), ANYONE)
+    assert response.results[0].outcome == messaging.SETTLEMENT_OUTCOME_SETTLED
+    await asyncio.sleep(19)
+    assert await queue.get() == []
+    await asyncio.sleep(2)
+    assert await queue.values() == [b"job"]
