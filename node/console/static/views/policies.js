@@ -38,15 +38,15 @@ function actions(it) {
 
 /** @type {import("../components/table.js").Column<Api.Policy>[]} */
 const COLUMNS = [
-  { label: "Policy", kind: "wide", cell: qualifiedName, sort: qualifiedName },
+  { label: "Policy", cell: qualifiedName, sort: qualifiedName },
   {
     label: "Kind",
     cell: (it) => (it.is_operator ? badge("warning", "Operator") : badge("info", "Policy")),
   },
-  { label: "Pattern", kind: "wide", cell: (it) => (it.pattern ? code(it.pattern) : "All names") },
+  { label: "Pattern", cell: (it) => (it.pattern ? code(it.pattern) : "All names") },
   { label: "Applies to", cell: (it) => TARGETS[it.target] },
   numeric("Priority", (it) => it.priority),
-  { label: "Settings", cell: settingLines },
+  { label: "Settings", kind: "wide", cell: settingLines },
   { label: "Actions", kind: "actions", cell: actions },
 ];
 
