@@ -51,6 +51,7 @@ async def test_a_policy_deletes_only_with_consent_and_shows_as_a_source(cluster)
     assert has_row(topic, "retention_ms", "7d", "operator policy cap"), topic
     assert subscription.json["effective"]["sources"]["length_max"] == "POLICY"
     assert "message_ttl_ms 1h, retention_ms 7d" in listed.out
+    assert re.search(r"jobs .* short +cap", (await run("queue list")).out)
 
     warned = await run("policy set short --pattern ^j --dead-letter-queue failed")
     assert "queue 'failed' does not exist" in warned.err
