@@ -14,7 +14,9 @@ from tests.integration.forks import forked_nodes
 
 __all__ = ["forked_nodes"]
 
-pytest.register_assert_rewrite("tests.compatibility.stored_data", "tests.compatibility.upgrade_checks")
+pytest.register_assert_rewrite(
+    "tests.compatibility.stored_data", "tests.compatibility.upgrade_checks"
+)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

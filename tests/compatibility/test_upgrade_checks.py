@@ -23,7 +23,9 @@ async def test_data_and_behaviour_survive_the_upgrade(release: Releases) -> None
     ):
         await client.admin.create_topic("load")  # `upgrade` waits for its replicas.
         checks = [
-            importlib.import_module(f"{upgrade_checks.__name__}.{module.name}").check(cluster, client)
+            importlib.import_module(f"{upgrade_checks.__name__}.{module.name}").check(
+                cluster, client
+            )
             for module in pkgutil.iter_modules(upgrade_checks.__path__)
         ]
         for check in checks:
