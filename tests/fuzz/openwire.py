@@ -123,6 +123,7 @@ class _Loopback:
             close=lambda **_: self._receivers.remove(receiver),
             wake=self._nothing,
             drain=self._wait,
+            start_and_await_delivery=self._wait,
             withdraw=self._wait,
             **dict.fromkeys(("settle", "expire"), self._settle),
         )
