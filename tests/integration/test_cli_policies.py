@@ -30,7 +30,7 @@ async def test_a_policy_deletes_only_with_consent_and_shows_as_a_source(cluster)
     tried, refused = await asyncio.gather(run(f"{short} --dry-run -o json"), run(short))
     assert tried.json["impact"]["resources"][0]["deleted_messages"] == 2
     assert refused.code == failures.USAGE
-    assert "deletes 2 messages (in 'jobs') without a terminal needs --yes" in refused.err
+    assert "deletes 2 messages (in 'jobs'). Making it without a terminal needs --yes" in refused.err
     assert (await run("policy list -o json")).json == []
     assert "This change deletes 2 messages" in (await run(f"{short} --yes")).out
 
@@ -53,6 +53,8 @@ async def test_a_policy_deletes_only_with_consent_and_shows_as_a_source(cluster)
     assert "message_ttl_ms 1h, retention_ms 7d" in listed.out
     assert re.search(r"jobs .* short +cap", (await run("queue list")).out)
 
+    altered = await quorumq(cluster, "topic", "alter", "ruled/log", "--retention", "30d")
+    assert "retention_ms is 7d as long as operator policy cap applies" in altered.err
     warned = await run("policy set short --pattern ^j --dead-letter-queue failed")
     assert "queue 'failed' does not exist" in warned.err
     assert has_row(await run("policy describe short"), "dead_letter_routing_key", "failed")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
+from node.cli.framework import failures
 from node.cli.framework.output import as_dict, enum_name, shown, shown_field, table
 from node.cli.framework.session import current_output, current_settings, run
 from quorumq import Client, QuorumqError
@@ -34,14 +35,8 @@ class EffectiveSettings(NamedTuple):
     def print_table(self) -> None:
         if (response := self.response) is None or current_output().form != "table":
             return
-        origins = {
-            pb.SETTING_SOURCE_DEFAULT: "default",
-            pb.SETTING_SOURCE_OWN: "own",
-            pb.SETTING_SOURCE_POLICY: f"policy {shown(response.policy_name)}",
-            pb.SETTING_SOURCE_OPERATOR_POLICY: (
-                f"operator policy {shown(response.operator_policy_name)}"
-            ),
-        }
+        origins = {pb.SETTING_SOURCE_DEFAULT: "default", pb.SETTING_SOURCE_OWN: "own"}
+        origins |= _policy_names(response)
         values = readable_settings(response.settings)
         rows = [
             [name, shown_field(values, name), origins.get(response.sources[name], "-")]
@@ -50,9 +45,25 @@ class EffectiveSettings(NamedTuple):
         if rows:
             table(rows, ["effective setting", "value", "source"])
 
+    def warn_if_overridden(self, changed: Collection[str]) -> None:
+        """Warns of each of these settings for which a policy's value applies instead."""
+        if (response := self.response) is None:
+            return
+        values = readable_settings(response.settings)
+        for name in values:
+            if name in changed and (policy := _policy_names(response).get(response.sources[name])):
+                failures.warn(f"{name} is {shown_field(values, name)} as long as {policy} applies")
+
+
+def _policy_names(response: pb.GetEffectiveSettingsResponse) -> dict[pb.SettingSource, str]:
+    return {
+        pb.SETTING_SOURCE_POLICY: f"policy {shown(response.policy_name)}",
+        pb.SETTING_SOURCE_OPERATOR_POLICY: f"operator policy {shown(response.operator_policy_name)}",
+    }
+
 
 def describe_with_settings(
-    describe: Callable[[Client], Awaitable[T]], **resource: str
+    describe: Callable[[Client], Awaitable[T]], *, changes: bool = False, **resource: str
 ) -> tuple[T, EffectiveSettings]:
     """Takes the arguments of `Policies.get_effective_settings`."""
 
@@ -64,7 +75,7 @@ def describe_with_settings(
             return described, EffectiveSettings(response)
         return described, EffectiveSettings()
 
-    return run(work)
+    return run(work, changes=changes)
 
 
 def readable_settings(settings: pb.PolicySettings) -> dict[str, Any]:

@@ -171,6 +171,8 @@ def delete(dry_run: bool, yes: bool, **named: Any) -> None:
     )
     if not response.existed:
         raise _not_found(**named)
+    if not dry_run and current_output().form == "table":
+        print(f"Deleted {shown(named['name'])}.")
     _conclude(response, current_output(), dry_run=dry_run)
 
 
@@ -191,7 +193,7 @@ def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R
             with redirect_stdout(sys.stderr):
                 _print_losses(impact)
         loss = described_loss(impact)
-        confirm(yes, f"a change that {loss}", f"This change {loss}. Continue?")
+        confirm(yes, f"this change {loss}. Making it", f"This change {loss}. Continue?")
     # A change that was harmless a moment ago is checked again.
     run(lambda client: call(client, allow_data_loss=yes or impact.may_delete_data), changes=True)
     return checked
@@ -243,4 +245,6 @@ def _row(policy: pb.Policy) -> dict[str, Any]:
 
 def _not_found(name: str, namespace: str, is_operator: bool) -> failures.CommandFailed:
     kind = "operator policy" if is_operator else "policy"
-    return failures.CommandFailed("POLICY_NOT_FOUND", f"there is no {kind} {name} in {namespace}")
+    hint = "" if is_operator else ". An operator policy needs --operator"
+    text = f"there is no {kind} {name} in {namespace}{hint}"
+    return failures.CommandFailed("POLICY_NOT_FOUND", text)

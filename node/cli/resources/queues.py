@@ -86,7 +86,7 @@ limit_options = options(
         "--ack-timeout",
         "ack_timeout_ms",
         type=Milliseconds(1, _INT64_MAX),
-        help="Take a message back from a consumer that has held it this long.",
+        help="Take a message back from a consumer that has held it this long, such as 30m.",
     ),
 )
 _with_settings = options(
@@ -274,7 +274,8 @@ def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:
         for name in ("member_queues", "policy_name", "operator_policy_name"):
             if not shown[name]:
                 del shown[name]
-        shown["policy"] = _notable(shown.pop("policy", {})) or None
+        if own_policy := _notable(shown.pop("policy", {})):
+            shown["policy"] = own_policy
         for name, meter in shown.pop("activity", {}).items():
             shown[name] = f"{meter['total']:,} ({meter['per_second']:,.1f}/s)"
     output.one(shown | effective.fields())

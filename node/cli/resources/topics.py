@@ -159,12 +159,13 @@ def alter(name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any
     async def work(client: Client) -> pb.AlterTopicResponse:
         return await client.admin.alter_topic(name, reset=reset, **wanted)
 
-    altered = run(work, changes=True)
+    altered, effective = describe_with_settings(work, changes=True, topic=name)
     shown = _topic_dict(altered.topic)
     if altered.HasField("operation_id"):
         shown["operation_id"] = altered.operation_id
     current_output().one(shown)
     _warn_about_compaction(altered.topic.config, wanted)
+    effective.warn_if_overridden(wanted)
 
 
 def _warn_about_compaction(config: pb.TopicConfig, changed: dict[str, Any]) -> None:
