@@ -82,6 +82,7 @@ class ScheduledQueue:
                 selected=plan.selected,
                 sorted=tuple(plan.sorted),
                 dropped=plan.dropped,
+                evicted=plan.evicted,
                 **changes,
             )
         self.scheduler.turn_ended()

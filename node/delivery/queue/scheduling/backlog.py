@@ -49,6 +49,8 @@ class BacklogIndex:
         self.now_ms = 0  # the wall time of the last `sync_from_state`
         self.ready = ReadyRows()
         self.suspects = ReadyRows()  # also ready, but only for isolated consumers
+        # Only a queue that drops its head keeps these: all that count toward its length.
+        self.evictable: ReadyRows | None = None
         self.classifier = Classifier(queue, reader, settings, groups)
         self.delay = DelayPolicy(queue, reader, self.mark_changed)
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
@@ -70,6 +72,16 @@ class BacklogIndex:
         self.ttl_review.configure(settings)
         has_groups = settings.message_groups or self.groups is not None
         self.ready.is_strict = settings.is_declared or has_groups
+        if settings.rules is None or not settings.rules.drops_head:
+            self.evictable = None
+        elif self.evictable is None:
+            self.evictable = ReadyRows(is_strict=True, has_tenants=False)
+            self.evictable.requeued_at = self.ready.requeued_at
+            self._stale.update(dict.fromkeys(self._tracked))
+
+    @property
+    def is_indexing_keys(self) -> bool:
+        return self.key_order is not None and self.key_order.is_indexing
 
     @property
     def has_work(self) -> bool:
@@ -223,6 +235,8 @@ class BacklogIndex:
         if row is None:
             self.ready.remove(row_id)
             self.suspects.remove(row_id)
+            if self.evictable is not None:
+                self.evictable.remove(row_id)
             if self._available is not None:
                 self._available.remove(row_id)
             return
@@ -230,6 +244,8 @@ class BacklogIndex:
         for policy in self._policies:
             bits &= policy.eligible(row_id, row)
         (self.suspects if self.needs_isolation(row_id, row) else self.ready).put(row_id, row, bits)
+        if self.evictable is not None:
+            self.evictable.put(row_id, row, row.bits if self.is_due(row) else 0)
         if self._available is not None:
             self._available.put(row_id, row, self._available_bits(row_id, row))
 

@@ -1,4 +1,4 @@
-"""Keeps a declared queue within its maximum length, by evicting or by refusing records."""
+"""Keeps a queue within its maximum length, by evicting or by refusing records."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.ready_bytes import ReadyBytes, UnstableBytes
-from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.log.produce.overflow import Overflow, records_in
 from node.partition.commands import Append, Appended, SequenceRules
 from node.partition.offset_bits import lowest
@@ -101,7 +100,10 @@ class LengthLimit:
         if records <= 0 and size <= 0:
             return []
         evictions: list[Eviction] = []
-        ready, has_time = self._in_order(backlog, leaving), self._reader.budget.time_slice()
+        ready, has_time = backlog.evictable, self._reader.budget.time_slice()
+        assert ready is not None
+        for gone in leaving:
+            ready.withhold(gone.source, gone.bits)
         while ready and (records > 0 or size > 0) and records_max > 0 and has_time():
             self._reader.budget.spend(ROW_US)
             row_id, bits, _ = ready.next()
@@ -117,20 +119,6 @@ class LengthLimit:
             evictions.append(Eviction(row_id, bits))
             records, records_max = records - count, records_max - count
         return evictions
-
-    def _in_order(self, backlog: BacklogIndex, leaving: Sequence[Eviction]) -> ReadyRows:
-        """Returns the ready records, including those that only some consumers may receive."""
-        is_parked = backlog.key_order is not None or (backlog.groups and backlog.groups.parked)
-        if backlog.ready.is_strict and not (backlog.suspects or backlog.oversized or is_parked):
-            return backlog.ready
-        ready = ReadyRows(is_strict=True)
-        self._reader.budget.spend(ROW_US * len(self._queue.waiting))
-        for row_id, row in self._queue.waiting.items():
-            if backlog.is_due(row):
-                ready.put(row_id, row, row.bits)
-        for gone in leaving:
-            ready.withhold(gone.source, gone.bits)
-        return ready
 
     def admit(
         self,

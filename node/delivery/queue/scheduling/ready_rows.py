@@ -14,14 +14,16 @@ class ReadyRows:
     """Composes the ordering policies: fairness chooses a tenant, and priority one of its rows.
 
     `records_by_priority` is exact and has no zero counts. If the order `is_strict`, no record
-    overtakes one with a higher priority, or an older one with the same priority.
+    overtakes one with a higher priority, or an older one with the same priority. Without
+    `has_tenants`, all rows count as those of one tenant.
 
     A row in `requeued_at` comes after all records below that offset. To fit it between two records,
     a row's rank is twice its first ready offset.
     """
 
-    def __init__(self, *, is_strict: bool = False) -> None:
+    def __init__(self, *, is_strict: bool = False, has_tenants: bool = True) -> None:
         self.is_strict = is_strict
+        self._tenant_mask = -1 if has_tenants else 0
         self.records_by_priority: dict[int, int] = {}
         self.requeued_at: dict[int, int] = {}
         self._rows: dict[int, tuple[Waiting, int]] = {}  # each with its ready bits
@@ -47,7 +49,7 @@ class ReadyRows:
         if not bits:
             self.remove(row_id)
             return
-        priority, tenant = row.history.priority, row.history.tenant
+        priority, tenant = row.history.priority, row.history.tenant & self._tenant_mask
         _, before = self._rows.get(row_id, (row, 0))
         self._rows[row_id] = row, bits
         self._count(priority, bits.bit_count() - before.bit_count())
@@ -62,7 +64,7 @@ class ReadyRows:
         if row_id not in self._rows:
             return
         row, bits = self._rows.pop(row_id)
-        priority, tenant = row.history.priority, row.history.tenant
+        priority, tenant = row.history.priority, row.history.tenant & self._tenant_mask
         self._count(priority, -bits.bit_count())
         self._tenants[tenant].remove(row_id, priority)
         if not self._tenants[tenant]:
@@ -92,7 +94,7 @@ class ReadyRows:
         """Records a lease from the row that `next` returned."""
         row, ready = self._rows[row_id]
         self._fairness.charge(bits.bit_count())
-        self._tenants[row.history.tenant].charge(bits.bit_count())
+        self._tenants[row.history.tenant & self._tenant_mask].charge(bits.bit_count())
         self.put(row_id, row, ready ^ bits)
 
     def _count(self, priority: int, change: int) -> None:

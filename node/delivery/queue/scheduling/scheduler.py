@@ -225,7 +225,7 @@ class LeaseScheduler:
         review, machine = self.backlog.ttl_review, self._store.machine
         if not review or machine.machine_version < features.POLICIES or not self._can_promote():
             return False
-        if self.backlog.key_order is not None and self.backlog.key_order.is_indexing:
+        if self.backlog.is_indexing_keys:
             return False
         self.plan.has_more_work = True
         if takes_turn := review.takes_turn():
@@ -276,7 +276,7 @@ class LeaseScheduler:
         assert settings.rules is not None
         backlog = self._current_backlog(settings)
         return self._length.sync_from_state(backlog, settings.rules) and self._length.admit(
-            append, backlog, settings, consumers, index=index, can_classify=self._can_classify()
+            append, backlog, settings, consumers, index=index, can_classify=self._will_classify()
         )
 
     def grant_appended(
@@ -397,7 +397,7 @@ class LeaseScheduler:
         position = queue.cursor
         if position < end:
             plan.has_more_work |= not is_scanned and bool(queue.sessions)
-            position = self._advance_cursor(leases, now_ms)
+            position = self._advance_cursor(leases, now_ms, settings)
             if reserves and plan.plain_records and not backlog.ready and self._may_reserve(leases):
                 position = self._reserve_new(leases, reserves, position)
         self._lease_suspects(leases, now_ms)
@@ -475,7 +475,7 @@ class LeaseScheduler:
         if settings.keeps_dead_letters:
             room = DEAD_LETTERS_MAX - queue.dead_letter_records
         plan.evicted = tuple(
-            self._length.evict(backlog, rules, leaving, room, can_classify=self._can_classify())
+            self._length.evict(backlog, rules, leaving, room, can_classify=self._will_classify())
         )
         plan.leased_rows.update((eviction.source, None) for eviction in plan.evicted)
         plan.has_more_work |= bool(plan.evicted)
@@ -617,15 +617,17 @@ class LeaseScheduler:
 
     def _promote(self, now_ms: int) -> None:
         backlog, plan = self.backlog, self.plan
-        if backlog.delay.overdue_from is None or not self._can_promote():
-            return
-        if backlog.key_order is not None and backlog.key_order.is_indexing:
+        if (
+            backlog.delay.overdue_from is None
+            or backlog.is_indexing_keys
+            or not self._can_promote()
+        ):
             return
         for due in backlog.delay.release(self._reader.budget.time_slice()):
             plan.sorted.append(backlog.classifier.promote(*due, now_ms, plan.leased_rows))
         plan.is_partial |= backlog.delay.overdue_from is not None
 
-    def _advance_cursor(self, leases: LeaseBuilder, now_ms: int) -> int:
+    def _advance_cursor(self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings) -> int:
         """Leases or classifies the records at the cursor. Returns the offset after the leases.
 
         The state machine applies classifications before leases, so a turn does only one of them.
@@ -655,7 +657,7 @@ class LeaseScheduler:
                 if machine.compacted:
                     plan.plain_records -= machine.compacted.count(position, end)
                 return position
-        if self._can_classify() and not self._can_postpone_classifying(leases):
+        if self._can_classify() and not self._can_postpone_classifying(leases, settings):
             plan.is_partial = True
             if position == queue.cursor:
                 leased = leases.consumers.granted_records - plan.granted_before
@@ -663,8 +665,10 @@ class LeaseScheduler:
                 plan.sorted += classifier.classify(now_ms, promised)
         return position
 
-    def _can_postpone_classifying(self, leases: LeaseBuilder) -> bool:
+    def _can_postpone_classifying(self, leases: LeaseBuilder, settings: QueueSettings) -> bool:
         """Saves a Raft entry while consumers are busy. With key order, no new record overtakes."""
+        if settings.rules is not None and settings.rules.has_length_limit:
+            return False  # It evicts and refuses only on account of classified records.
         is_saturated = bool(self.backlog.ready and self._queue.leases) and not leases.count
         is_saturated &= not (self.is_classifying_all or self.targeting.is_selecting)
         return is_saturated and self.backlog.key_order is not None
@@ -676,6 +680,10 @@ class LeaseScheduler:
         if key_order is not None and not key_order.has_capacity(is_starved=is_starved):
             return False
         return self._queue.row_count <= QUEUE_ROWS_MAX * (9 if is_starved else 5) // 10
+
+    def _will_classify(self) -> bool:
+        """Returns whether classification is possible, or pauses only until keys are indexed."""
+        return self.backlog.is_indexing_keys or self._can_classify()
 
     def _can_promote(self) -> bool:
         """Allows more rows than `_can_classify`, so that new records cannot starve due ones."""

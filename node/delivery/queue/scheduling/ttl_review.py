@@ -19,6 +19,7 @@ from node.v1.command_pb2 import Columns
 
 _SLACK_MS = 1_000  # for rounding, and for the time that a waiting consumer is granted
 _GROUPS_MAX = 256  # in one turn
+_ALL_BITS = -1  # includes the records that a turn in flight adds to a row
 _TIMES = FEATURES["delay"] | FEATURES["ttl"]
 
 
@@ -51,9 +52,10 @@ class TtlReview:
         self._ttl_ms, self._is_by_policy = settings.message_ttl_ms, is_by_policy
 
     def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
-        """Notes a new row, whose records may have been leased when the TTL changed."""
-        if self._is_by_policy and row.history.delivery_count and self._outlives(row, now_ms):
-            self._pending.setdefault(row_id, (row.bits, False))
+        """Notes a new row, whose records may have been leased or in a turn when the TTL changed."""
+        if self._is_by_policy and not _is_deferred(row) and self._outlives(row, now_ms):
+            self._pending.setdefault(row_id, (_ALL_BITS, False))
+            self._is_urgent = True
 
     def takes_turn(self) -> bool:
         """Leasing waits while expired records are found. After that, the two alternate."""
@@ -89,13 +91,12 @@ class TtlReview:
         return [sorting for sorting, _ in self._planned]
 
     def _add_all(self, *, is_exact: bool) -> None:
-        rows = self._queue.waiting.items()
-        self._pending = OrderedDict((row_id, (row.bits, is_exact)) for row_id, row in rows)
+        self._pending = OrderedDict.fromkeys(self._queue.waiting, (_ALL_BITS, is_exact))
         self._is_urgent = True
 
     def _reviewed(self, row: Waiting, bits: int, is_exact: bool) -> int:
-        """Returns the bits to review. A delayed record gets its expiry when it becomes due."""
-        if not (bits := bits & row.bits) or (row.due_at_ms and not row.history.delivery_count):
+        """Returns the bits to review."""
+        if not (bits := bits & row.bits) or _is_deferred(row):
             return 0
         if is_exact:
             return bits
@@ -133,6 +134,11 @@ class TtlReview:
                 groups[at_ms] = groups.get(at_ms, 0) | share
         if len(expired := [at_ms for at_ms in groups if 0 < at_ms <= now_ms]) > 1:
             groups[max(expired)] = sum(map(groups.pop, expired))
+
+
+def _is_deferred(row: Waiting) -> bool:
+    """Returns whether the records get their expiry only when they become due."""
+    return bool(row.due_at_ms and not row.history.delivery_count)
 
 
 def _sorting(row_id: int, row: Waiting, groups: dict[int, int]) -> Sorting:
