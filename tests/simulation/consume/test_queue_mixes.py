@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 
 import pytest
 
@@ -21,6 +22,13 @@ _SEEDS = range(int(os.environ.get("QUEUE_MIXES", "36")))
 @pytest.mark.parametrize("number", tiered(_SEEDS, longer=11))
 def test_a_random_mix_is_safe_and_live(number: int) -> None:
     run_mix(draw_mix(number), number)
+
+
+@pytest.mark.parametrize("number", tiered(_SEEDS, quick=0, longer=3))
+def test_a_random_mix_follows_changing_policies(number: int) -> None:
+    mix = draw_mix(number)
+    limits = mix.limits if number % 5 < 2 else ()
+    run_mix(replace(mix, features=(*mix.features, "policies"), limits=limits), number)
 
 
 @pytest.mark.longer

@@ -22,7 +22,10 @@ R = TypeVar("R", bound=Row)
 
 @dataclass
 class Job:
-    """Describes a stored record. `key` is empty unless the queue is ordered by key."""
+    """Describes a stored record. `key` is empty unless the queue is ordered by key.
+
+    From `may_expire_at_ms` on, it may have outlived the TTL of a present or an earlier policy.
+    """
 
     key: bytes
     is_wanted: bool
@@ -30,6 +33,8 @@ class Job:
     expires_at_ms: float = math.inf
     group: bytes | None = None
     was_acknowledged: bool = False
+    sent_at_ms: int = 0
+    may_expire_at_ms: float = math.inf
 
 
 def by_offset(rows: Mapping[int, R]) -> dict[int, R]:
@@ -58,7 +63,7 @@ def deliverable(
             continue
         blocked.add(job.key)
         retry_at_ms = row.due_at_ms if row is not None and row.history.delivery_count else 0
-        if max(job.due_at_ms + TICK_MS, retry_at_ms) <= now_ms:
+        if max(job.due_at_ms + TICK_MS, retry_at_ms) <= now_ms < job.may_expire_at_ms:
             yield offset
 
 

@@ -23,6 +23,7 @@ from tests.simulation.queue_mix.limits import LIMITS, scale_down
 from tests.simulation.queue_mix.liveness import LivenessCheck
 from tests.simulation.queue_mix.mix import Mix
 from tests.simulation.queue_mix.model import Job, check_groups, check_key_order
+from tests.simulation.queue_mix.policies import RandomPolicy
 from tests.simulation.queue_mix.workers import PullWorker, StreamWorker, Worker
 from tests.simulation.queue_workers import check_replicas
 from tests.simulation.reading_harness import (
@@ -57,6 +58,7 @@ class _Run:
         self._groups = tuple(group_of(cluster, n) for n in range(mix.partitions))
         self._jobs: list[list[Job]] = [[] for _ in self._groups]
         self._workers = [self._draw_worker(n, window) for n, window in enumerate(mix.windows)]
+        self._policy = RandomPolicy(cluster, self._jobs, random)
 
     async def run(self) -> None:
         cluster, random = self._cluster, self._random
@@ -77,6 +79,8 @@ class _Run:
                     await self._depose(random.randrange(self._mix.partitions))
                 if self._mix.has("altering") and random.random() < 0.4:
                     await self._alter()
+                if self._mix.has("policies") and random.random() < 0.6:
+                    await self._policy.change()
                 # New records wake the leader, so only a pause reveals a missed wake-up.
                 await asyncio.sleep(random.choice([0.02, 2.0, 4.0]))
             self._restrict_workers(())
@@ -116,9 +120,11 @@ class _Run:
                 due_at_ms=now_ms + record.delay_ms if record.delay_ms else 0,
                 expires_at_ms=now_ms + (record.ttl_ms or math.inf),
                 group=named_group(record),
+                sent_at_ms=now_ms,
             )
             for record in records
         ]
+        self._policy.mark_jobs()
         request = pb.ProduceRequest(topic="t", partition=partition, batch=batch_of(records))
         node_id = leading_node(self._cluster, partition).node_id
         await ask(self._cluster, node_id, methods.PRODUCE, request)
@@ -158,12 +164,15 @@ class _Run:
             await asyncio.sleep(0.1)
             if not (queues := self._queues()):
                 liveness.reset()
+                self._policy.reset()
                 continue
             for queue, jobs in zip(queues, self._jobs, strict=True):
                 check(queue, None)
                 check_key_order(queue, jobs)
                 check_groups(queue, jobs)
             liveness.sample(queues, self._cluster.clock.wall_ms())
+            if not self._mix.limits:  # A full table postpones the enforcement.
+                self._policy.sample(queues, self._cluster.clock.wall_ms())
 
     def _is_drained(self) -> bool:
         return [queue.done_below for queue in self._queues()] == list(map(len, self._jobs))
@@ -175,7 +184,8 @@ class _Run:
         for partition, jobs in enumerate(self._jobs):
             for offset, job in enumerate(jobs):
                 is_handled = job.was_acknowledged or (partition, offset) in dead
-                if job.expires_at_ms > now_ms or self._settings["dead_letter_expired"]:
+                expires_at_ms = min(job.expires_at_ms, job.may_expire_at_ms)
+                if expires_at_ms > now_ms or self._settings["dead_letter_expired"]:
                     assert is_handled == job.is_wanted, f"{job} at {partition}:{offset}"
 
     async def _dead_letters(self) -> list[tuple[int, int]]:
