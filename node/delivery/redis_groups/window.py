@@ -5,14 +5,16 @@ The state machine knows offsets but not ids, and it does not judge filters or du
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from heapq import nsmallest
+from collections.abc import Iterator, Sequence
+from heapq import merge
+from itertools import islice
 from math import inf
 
 from node.base.records.compression import COMPRESSED
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.classification import needs_classification
+from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.log.redis_streams import index
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.redis_groups.context import StepContext
@@ -124,13 +126,17 @@ def _add_waiting(
 ) -> int:
     """Returns how many bytes are left for other entries."""
     room_bytes, backlog, reader = READ_BYTES, leader.scheduler.backlog, leader.reader
-    ready = [
-        (-row.history.priority, row.base_offset + first_bit(bits), row_id, row.base_offset, bits)
-        for rows in ((backlog.ready, backlog.suspects) if leader.queue.waiting else ())
-        for row_id, ready_bits in rows.bits_by_row()
-        if (row := leader.queue.waiting.get(row_id)) and (bits := ready_bits & row.bits)
-    ]
-    for _, _, row_id, base_offset, bits in nsmallest(count, ready):
+    if not (waiting := leader.queue.waiting):
+        return room_bytes
+
+    def in_order(rows: ReadyRows) -> Iterator[tuple[int, int, int, int, int]]:
+        for row_id, ready_bits in rows.bits_by_row():
+            if (row := waiting.get(row_id)) and (bits := ready_bits & row.bits):
+                first = row.base_offset + first_bit(bits)
+                yield -row.history.priority, first, row_id, row.base_offset, bits
+
+    ready = merge(in_order(backlog.ready), in_order(backlog.suspects))
+    for _, _, row_id, base_offset, bits in islice(ready, count):
         for stored, share in reader.split(base_offset, bits):
             ids = index.row_ids(reader.store, stored)
             offsets = offsets_of(base_offset, share)[: count - len(window.rows)]

@@ -1,6 +1,7 @@
 """Tests the scheduler of a queue that was not declared, and has its rules from a policy."""
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -9,6 +10,7 @@ from node.base.work import budget
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.log.produce.overflow import Overflow
+from node.partition.queues.rows import History, Waiting
 from node.store.metadata.topics.subscription_settings import QueueRules
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH
 from quorumq.v1.records_pb2 import Header, Record, RecordBatch, RecordList
@@ -99,3 +101,14 @@ async def test_a_new_ttl_applies_to_a_record_that_was_leased_meanwhile(tmp_path,
         q.apply(returned=(q.lease_of[offset], offset, 1, 0, 0), undelivered=undelivered)
         assert await q.drain() == []
     assert q.queue.done_below == 2
+
+
+def test_ready_rows_are_listed_by_priority_and_offset_after_any_changes():
+    random, ready, expected = Random(1), ReadyRows(), {}
+    for _ in range(2_000):
+        row_id, bits = random.randrange(100), random.randrange(4)
+        history = History(priority=row_id % 3, tenant=row_id % 2)
+        ready.put(row_id, Waiting(10 * row_id, 3, history, 0), bits)
+        expected[row_id] = bits
+    order = sorted(filter(expected.get, expected), key=lambda row_id: (-(row_id % 3), row_id))
+    assert list(ready.bits_by_row()) == [(row_id, expected[row_id]) for row_id in order]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from heapq import heappop, heappush
 
 OVERTAKES_MAX = 7
@@ -63,6 +64,19 @@ class PriorityPolicy:
         following, _ = heap[0]
         heappush(heap, first)
         return row_id, following
+
+    def in_strict_order(self) -> Iterator[tuple[int, int, int]]:
+        """Yields the negated priority, the rank and the id of each row, as far as it is read."""
+        for priority in sorted(self._heaps, reverse=True):
+            heap, ranks, last = self._heaps[priority], self._ranks[priority], None
+            frontier = [(self._first(priority), 0)]  # entries of the heap, with their positions
+            while frontier:
+                entry, at = heappop(frontier)
+                for child in range(2 * at + 1, min(2 * at + 3, len(heap))):
+                    heappush(frontier, (heap[child], child))
+                if entry != last and ranks.get(entry[1]) == entry[0]:
+                    yield -priority, *entry
+                last = entry
 
     def charge(self, records: int) -> None:
         """Records a lease from the row that `next` returned."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from heapq import merge
 
 from node.delivery.queue.scheduling.priority import PriorityPolicy
 from node.delivery.queue.scheduling.tenant_fairness import TENANT_RECORDS, TenantFairnessPolicy
@@ -38,8 +39,9 @@ class ReadyRows:
         return sum(self.records_by_priority.values())
 
     def bits_by_row(self) -> Iterator[tuple[int, int]]:
-        """Yields the id and the ready bits of each row."""
-        return ((row_id, bits) for row_id, (_, bits) in self._rows.items())
+        """Yields the id and the ready bits of each row, by priority and then by rank."""
+        ordered = merge(*(one.in_strict_order() for one in self._tenants.values()))
+        return ((row_id, self._rows[row_id][1]) for _, _, row_id in ordered)
 
     def bits_of(self, row_id: int) -> int:
         return self._rows[row_id][1] if row_id in self._rows else 0
