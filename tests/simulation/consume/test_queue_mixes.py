@@ -9,6 +9,8 @@ import pytest
 
 from node.delivery.queue.scheduling.delay import DelayPolicy
 from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
+from node.delivery.queue.scheduling.length_limit import LengthLimit
+from node.delivery.queue.scheduling.ttl_review import TtlReview
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.window import CreditWindow
 from tests.simulation.queue_mix.liveness import Stalled
@@ -48,3 +50,21 @@ def test_the_liveness_check_detects_a_defect(
     monkeypatch.setattr(owner, name, defect)
     with pytest.raises(Stalled):
         run_mix(mix, seed=1)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("owner", "name", "excess"),
+    [(TtlReview, "_add", "outlived the TTL"), (LengthLimit, "evict", "its length")],
+)
+def test_the_policy_check_detects_a_defect(
+    monkeypatch: pytest.MonkeyPatch, owner: type, name: str, excess: str
+) -> None:
+    monkeypatch.setattr(owner, name, lambda *_, **__: [])
+
+    def run_mixes() -> None:
+        for seed in range(8):
+            run_mix(Mix(("policies", "slow_jobs", "priority"), windows=(1,)), seed)
+
+    with pytest.raises(AssertionError, match=excess):
+        run_mixes()
