@@ -38,6 +38,7 @@ class AckWatch:
         self._on_overdue = on_overdue
         self._outstanding = ledger.outstanding
         self._last_tag = 0
+        self._added = 0  # the tags that were found since `_prune`
         # For each consumer, the tags that each check has found, with the time of that check.
         self._found: dict[TimedConsumer, deque[tuple[int, array[int]]]] = {}
 
@@ -50,6 +51,9 @@ class AckWatch:
         self._last_tag = max(self._last_tag, next(reversed(outstanding), 0))
         for consumer, tags in new.items():
             self._found.setdefault(consumer, deque()).append((now_ms, tags))
+            self._added += len(tags)
+        if self._added > 2 * len(outstanding):
+            self._prune()
         for consumer, found in list(self._found.items()):
             while found and found[0][1][-1] not in outstanding:
                 found[0][1].pop()
@@ -61,6 +65,13 @@ class AckWatch:
                 del self._found[consumer]
                 self._on_overdue(consumer, timeout_ms)
                 return
+
+    def _prune(self) -> None:
+        """Forgets settled tags, which would pile up behind one that is held for a long time."""
+        self._added, is_held = 0, self._outstanding.__contains__
+        for consumer, found in self._found.items():
+            held = ((at_ms, array("q", filter(is_held, tags))) for at_ms, tags in found)
+            self._found[consumer] = deque(one for one in held if one[1])
 
     def restart(self) -> None:
         """Looks at all deliveries again, because one without a timeout may have got one."""

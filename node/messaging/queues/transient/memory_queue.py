@@ -105,7 +105,7 @@ class InMemoryQueue:
         self._is_wanted = record_predicate("", config.selector)
         self._has_exclusive_consumer = False
         self._apply(config, (0, 0))
-        self._retrying = 0  # the messages that wait for their retry delay
+        self._retrying: dict[HeldMessage, asyncio.TimerHandle] = {}  # for the retry delay
         self._reserved_length = self._reserved_body_bytes = self._reserved_size = 0
         self._expiry: asyncio.TimerHandle | None = None
         self._expiry_at = inf
@@ -139,7 +139,7 @@ class InMemoryQueue:
 
     @property
     def delayed_count(self) -> int:
-        return len(self._delayed) + self._retrying
+        return len(self._delayed) + len(self._retrying)
 
     @property
     def consumer_count(self) -> int:
@@ -250,9 +250,10 @@ class InMemoryQueue:
         if self.is_closed:
             return
         self.is_closed = True
-        for timer in (self._idle, self._expiry):
+        for timer in (self._idle, self._expiry, *self._retrying.values()):
             if timer is not None:
                 timer.cancel()
+        self._retrying.clear()
         self._ready.clear()
         self._targeted = self._ready.on_push = None
         self._delayed.clear()
@@ -377,19 +378,18 @@ class InMemoryQueue:
             elif config.HasField("delivery_limit") and message.deliveries > config.delivery_limit:
                 self._drop(message, pb.DEATH_REASON_DELIVERY_LIMIT)
             elif first_ms:
-                self._retrying += 1
                 delay_ms = min(first_ms << min(message.deliveries - 1, 40), longest_ms)
-                self._loop.call_later(delay_ms / 1000, self._retry, message)
+                timer = self._loop.call_later(delay_ms / 1000, self._retry, message)
+                self._retrying[message] = timer
             else:
                 self._ready.push(message)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN) or self._targeted is not None:
             self._advance(self._loop.time())
 
     def _retry(self, message: HeldMessage) -> None:
-        self._retrying -= 1
-        if not self.is_closed:
-            self._ready.push(message)
-            self._advance(self._loop.time())
+        del self._retrying[message]
+        self._ready.push(message)
+        self._advance(self._loop.time())
 
     def enlist(
         self, receipts: Sequence[HeldMessage], disposition: Disposition
