@@ -22,7 +22,12 @@ from node.store.metadata.policies.matching import Matched, PolicySet
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
-from node.store.metadata.policies.topics import exchange_subject, exchange_values, topic_values
+from node.store.metadata.policies.topics import (
+    attainable_values,
+    exchange_subject,
+    exchange_values,
+    topic_values,
+)
 from node.store.metadata.topics.model import SubscriptionKind, namespace_of
 from quorumq.v1 import policies_pb2 as pb
 
@@ -123,7 +128,7 @@ class PolicyApi:
         catalog = self._catalog
         topic = require_topic(catalog, name, None)
         matched = policies.matching(subject := topic_subject(catalog, topic))
-        settings = topic_values(topic, subject, matched)
+        settings = attainable_values(catalog, topic, topic_values(topic, subject, matched))
         if subscription:
             row = catalog.subscription_by_name(topic.number, subscription)
             if row is None or row.kind is not SubscriptionKind.QUEUE:

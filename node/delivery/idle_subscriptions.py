@@ -212,7 +212,7 @@ class IdleSubscriptions:
     async def _delete(self, topic: Topic, row: Subscription) -> None:
         """Deletes it unless it was altered meanwhile. Each partition then drops its own state.
 
-        A named queue takes the topic that was created for it along, unless others use that.
+        A policy also deletes the topic that was created for a named queue, unless others use that.
         """
         catalog = self._catalog
 
@@ -221,7 +221,8 @@ class IdleSubscriptions:
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "it was altered or deleted")
             if active_group(catalog, topic, row):
                 raise RequestRefused("OPERATION_CONFLICT", "its group has members again")
-            if catalog.subscriptions_of(topic.number) == [owning_queue(catalog, topic)]:
+            is_alone = catalog.subscriptions_of(topic.number) == [owning_queue(catalog, topic)]
+            if is_alone and "idle_expiry_ms" in settings_with_policies(catalog, row).by_policy:
                 return t.DeleteTopic(topic_id=topic.topic_id)
             return t.DeleteSubscription(subscription_id=row.subscription_id)
 

@@ -19,8 +19,8 @@ from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess, full_limit
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.policies.matching import ResourceKind, Subject
-from node.store.metadata.policies.subjects import named_subject, topic_subject
-from node.store.metadata.policies.topics import policy_factor
+from node.store.metadata.policies.subjects import named_subject
+from node.store.metadata.policies.topics import policy_factor, topic_factor
 from node.store.metadata.public_rows import topic_config, topic_info
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.growth import grown
@@ -80,7 +80,7 @@ class AdminTopics:
                 )
         existed = topic.topic_id != created_id
         if existed:
-            _refuse_other_settings(topic, config, self._policy_factor(topic))
+            _refuse_other_settings(topic, config, topic_factor(self._access.catalog, topic))
         if not request.validate_only:
             await self._await_leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
         return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
@@ -147,9 +147,6 @@ class AdminTopics:
         if config.HasField("replication_factor"):
             return config.replication_factor
         return max(1, min(REPLICATION_FACTOR, self._access.catalog.active_machine_count()))
-
-    def _policy_factor(self, topic: Topic) -> int:
-        return policy_factor(self._access.catalog, topic_subject(self._access.catalog, topic))
 
     async def _await_leaders(self, topic: Topic, deadline: Deadline) -> None:
         """Returns when every partition has a leader, or at the deadline."""
@@ -230,7 +227,7 @@ class AdminTopics:
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
         is_chosen = "replication_factor" in named
-        if is_chosen and factor < (least := self._policy_factor(topic)):
+        if is_chosen and factor < (least := topic_factor(self._access.catalog, topic)):
             _refuse_violations([("config.replication_factor", f"a policy requires {least}")])
         pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
         command = t.AlterTopic(

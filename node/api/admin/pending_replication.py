@@ -16,8 +16,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
-from node.store.metadata.policies.subjects import topic_subject
-from node.store.metadata.policies.topics import policy_factor
+from node.store.metadata.policies.topics import topic_factor
 from node.store.metadata.topics.apply import may_raise_replication
 from node.store.metadata.topics.commands import RaiseReplication
 from node.store.metadata.topics.model import Topic
@@ -65,7 +64,7 @@ class PendingReplication:
             return due
         has_policies = policies_of(catalog).sets("replication_factor")
         async for topic in PacedItems(catalog.topics(with_internal=True), MATCHED_PER_TURN):
-            by_policy = policy_factor(catalog, topic_subject(catalog, topic)) if has_policies else 0
+            by_policy = topic_factor(catalog, topic) if has_policies else 0
             for factor in sorted((pending_factor(topic), by_policy), reverse=True):
                 if catalog.topic(topic.number) and may_raise_replication(catalog, topic, factor):
                     due.append((topic, factor))

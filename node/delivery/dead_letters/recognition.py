@@ -42,7 +42,8 @@ class LetterRecognizer:
             return letter
         death, origin = history.deaths[0], history.origin
         # The name is used, because a restore may have renamed the namespace.
-        source = address_of(self._catalog, namespace_of(self._topic.name), death.queue)
+        namespace = namespace_of(self._topic.name)
+        source = address_of(self._catalog, namespace, death.queue, origin.topic)
         if not source.topic or not (self._has_origin(row) or self._is_earlier(record, row, source)):
             return None
         partition = origin.partition if origin.topic else None

@@ -13,6 +13,7 @@ from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind
+from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics.model import (
     SLOTS_PER_PARTITION,
     Subscription,
@@ -21,7 +22,7 @@ from node.store.metadata.topics.model import (
     TopicGrowth,
     namespace_of,
 )
-from node.store.metadata.topics.names import SEPARATOR, escape
+from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.slot_map import grown_slot_map
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.
@@ -34,12 +35,19 @@ class QueueAddress(NamedTuple):
     subscription: str
 
 
-def address_of(catalog: TopicCatalog, namespace: str, queue: str) -> QueueAddress:
-    """Returns the address of a named queue, or the one that it would have if it were declared."""
+def address_of(catalog: TopicCatalog, namespace: str, queue: str, topic: str = "") -> QueueAddress:
+    """Returns the address of a named queue, or the one that it would have if it were declared.
+
+    An ordinary queue may have the name TOPIC::SUBSCRIPTION too. It is meant unless the caller knows
+    the `topic` of the other one, whose namespace is ignored.
+    """
     try:
-        key, (first, _, last) = f"{namespace}/{escape(queue)}", queue.rpartition(SEPARATOR)
-        if first and last and catalog.object_by_name(QUEUE_KIND, key) is None:
-            return QueueAddress(f"{namespace}/{escape(first)}", escape(last))
+        key, named = f"{namespace}/{escape(queue)}", named_subscription(catalog, namespace, queue)
+        if named is not None and (
+            catalog.object_by_name(QUEUE_KIND, key) is None
+            or named[0].name == f"{namespace}/{topic.partition('/')[2]}"
+        ):
+            return QueueAddress(named[0].name, named[1].name)
         return _address_of_key(catalog, key)
     except RequestRefused:  # A producer may have written the name into a header.
         return QueueAddress("", "")
@@ -86,11 +94,11 @@ class TargetFinder:
             return [full_name(settings.dead_letter_topic)] if settings.dead_letter_topic else []
         route = namespace, rules.dead_letter_exchange, rules.dead_letter_routing_key
         if route not in self._reachable:
-            names = dict.fromkeys(one.topic for one in self._walk(*route))
+            names = dict.fromkeys(one.topic for one in self.queues_behind(*route))
             self._reachable[route] = [name for name in names if self._catalog.topic_by_name(name)]
         return self._reachable[route]
 
-    def _walk(self, namespace: str, first: str, key: str | None) -> list[QueueAddress]:
+    def queues_behind(self, namespace: str, first: str, key: str | None) -> list[QueueAddress]:
         """Follows every binding that might match. Without a fixed routing key, the default exchange
         is skipped: it would lead to all queues, but in practice returns a message to its own."""
         catalog, found = self._catalog, list[QueueAddress]()

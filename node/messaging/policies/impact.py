@@ -10,7 +10,9 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
+from node.delivery.dead_letters.targets import QueueAddress, address_of
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.messaging.policies.advice import DeadLetterDestinations
 from node.messaging.policies.losses import exclusive_losses, queue_losses, topic_losses
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.partition_router import PartitionRouter
@@ -19,9 +21,8 @@ from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTIO
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import exchange_subject, exchange_values, topic_values
-from node.store.metadata.routing.model import DEFAULT_EXCHANGE, PREDECLARED
+from node.store.metadata.routing.model import PREDECLARED
 from node.store.metadata.topics.model import Subscription, Topic
-from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.subscription_settings import QueueRules, queue_settings
 from node.store.replica.local import LocalReplica
 from node.v1.policies_pb2 import PartitionImpactRequest
@@ -40,34 +41,44 @@ class _Estimate:
     namespace: str
     before: PolicySet
     after: PolicySet
+    destinations: DeadLetterDestinations
     impact: pb.PolicyImpact = field(default_factory=pb.PolicyImpact)
     resources: list[pb.ResourceImpact] = field(default_factory=list)
     questions: list[tuple[pb.ResourceImpact, int, PartitionImpactRequest]] = field(
         default_factory=list
     )
-    targets: dict[tuple[str, str], None] = field(default_factory=dict)  # of dead letters
+    warnings: dict[str, None] = field(default_factory=dict)
+    # The dead letters of these resources go to a queue with limits.
+    endangered: list[pb.ResourceImpact] = field(default_factory=list)
 
     def ask(self, resource: pb.ResourceImpact, topic: Topic, asked: PartitionImpactRequest) -> None:
         if asked.limits.ByteSize() or asked.drops_dead_letters:
             self.resources.append(resource)
             self.questions += ((resource, group_id, asked) for group_id in topic.group_ids)
 
-    def queue_change(self, old: Settings, new: Settings) -> PartitionImpactRequest | None:
+    def queue_change(
+        self, resource: pb.ResourceImpact, source: QueueAddress, old: Settings, new: Settings
+    ) -> PartitionImpactRequest | None:
         """Counts a queue, and returns what is stricter afterwards, unless nothing changes."""
         if (before := _values(old)) == (after := _values(new)):
             return None
         self.impact.changed_queues += 1
-        exchange, key = target = tuple(map(after.get, DEAD_LETTER_FIELDS))
-        if exchange is not None and target != tuple(map(before.get, DEAD_LETTER_FIELDS)):
-            self.targets[exchange, key or ""] = None
         limits = _lowered(before, after, ("message_ttl_ms", "idle_expiry_ms"))
         if not _rejects(after):
             limits |= _lowered({} if _rejects(before) else before, after, _LENGTHS)
+        exchange, key = target = tuple(map(after.get, DEAD_LETTER_FIELDS))
+        is_rerouted, is_kept = target != tuple(map(before.get, DEAD_LETTER_FIELDS)), False
+        if exchange is not None and (limits or is_rerouted):
+            queues, warning = self.destinations.of(exchange, key)
+            is_kept = any(one != source for one in queues)  # A cycle discards the letter.
+            if warning:
+                self.warnings[warning] = None
+                self.endangered.append(resource)
         return PartitionImpactRequest(
             limits=pb.PolicySettings(**limits),
-            keeps_expired=exchange is not None,
-            keeps_excess=exchange is not None,
-            drops_dead_letters=exchange is None and "dead_letter_exchange" in before,
+            keeps_expired=is_kept,
+            keeps_excess=is_kept,
+            drops_dead_letters=is_rerouted and not is_kept and "dead_letter_exchange" in before,
         )
 
 
@@ -84,7 +95,8 @@ class ImpactEstimator:
     async def estimate(
         self, namespace: str, before: PolicySet, after: PolicySet, deadline: Deadline
     ) -> pb.PolicyImpact:
-        estimate = _Estimate(namespace, before, after)
+        destinations = DeadLetterDestinations(self._catalog, namespace, after, self._queues.known)
+        estimate = _Estimate(namespace, before, after, destinations)
         topics = sorted(self._catalog.topics_in(namespace), key=lambda topic: topic.name)
         async for topic in PacedItems(topics, MATCHED_PER_TURN):
             if not topic.is_hidden:
@@ -115,14 +127,15 @@ class ImpactEstimator:
         old, new = estimate.before.matching(subject), estimate.after.matching(subject)
         if subject is None or old == new:
             return
-        asked = estimate.queue_change(subscription_values(row, old), subscription_values(row, new))
-        if asked is not None:
+        name = self._queues.declarations.directory.name_of(topic.name, row.name)
+        resource = pb.ResourceImpact(queue=name, topic=topic.name, subscription=row.name)
+        before, after = (subscription_values(row, one) for one in (old, new))
+        source = QueueAddress(topic.name, row.name)
+        if asked := estimate.queue_change(resource, source, before, after):
             own = queue_settings(row.settings)
             asked.subscription_id = row.subscription_id
             asked.keeps_expired |= own.dead_letter_expired
             asked.keeps_excess |= bool(own.dead_letter_topic)
-            name = self._queues.declarations.directory.name_of(topic.name, row.name)
-            resource = pb.ResourceImpact(queue=name, topic=topic.name, subscription=row.name)
             resource.expires = asked.limits.HasField("idle_expiry_ms")
             estimate.ask(resource, topic, asked)
 
@@ -146,8 +159,12 @@ class ImpactEstimator:
                 exclusive_values(info.config, policies.matching(subject))
                 for policies in (estimate.before, estimate.after)
             )
-            if (asked := estimate.queue_change(old, new)) and asked.limits.ByteSize():
-                estimate.resources.append(exclusive_losses(info, asked))
+            source = address_of(self._catalog, estimate.namespace, target.name)
+            resource = pb.ResourceImpact(queue=info.name)
+            asked = estimate.queue_change(resource, source, old, new)
+            if asked and asked.limits.ByteSize():
+                resource.MergeFrom(exclusive_losses(info, asked))
+                estimate.resources.append(resource)
 
     async def _ask_leaders(self, estimate: _Estimate, deadline: Deadline) -> None:
         questions, router = estimate.questions, self._router
@@ -180,7 +197,8 @@ class ImpactEstimator:
     def _concluded(self, estimate: _Estimate) -> pb.PolicyImpact:
         impact, affected = estimate.impact, []
         for resource in estimate.resources:
-            if not resource.expires and "idle_expiry_ms" in resource.settings:
+            may_lose = resource.expires or resource.deleted_messages
+            if not may_lose and "idle_expiry_ms" in resource.settings:
                 resource.settings.remove("idle_expiry_ms")
             if resource.settings or resource.is_incomplete:
                 affected.append(resource)
@@ -190,23 +208,11 @@ class ImpactEstimator:
         impact.incomplete_resources = sum(one.is_incomplete for one in affected)
         impact.may_delete_data = bool(
             impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources
-        )
+        ) or any(one.dead_lettered_messages for one in estimate.endangered)
         affected.sort(key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
         impact.resources.extend(affected[:RESOURCES_MAX])
-        missing = (self._missing(estimate.namespace, *target) for target in estimate.targets)
-        impact.warnings.extend(
-            f"the dead-letter {one} does not exist, so dead letters would be discarded"
-            for one in list(dict.fromkeys(filter(None, missing)))[:_WARNINGS_MAX]
-        )
-        # A message that is dead-lettered to nowhere is lost all the same.
-        impact.may_delete_data |= bool(impact.warnings and impact.dead_lettered_messages)
+        impact.warnings.extend(list(estimate.warnings)[:_WARNINGS_MAX])
         return impact
-
-    def _missing(self, namespace: str, exchange: str, key: str) -> str:
-        if exchange != DEFAULT_EXCHANGE:
-            return "" if self._catalog.exchange(namespace, exchange) else f"exchange {exchange!r}"
-        is_there = not key or self._queues.known(f"{namespace}/{escape(key)}") is not None
-        return "" if is_there else f"queue {key!r}"
 
 
 def summary_of(impact: pb.PolicyImpact) -> str:
@@ -217,10 +223,8 @@ def summary_of(impact: pb.PolicyImpact) -> str:
         parts.append(f"would delete {impact.deleted_messages} messages ({size})")
     if impact.expiring_queues:
         parts.append(f"would let {impact.expiring_queues} unused queues expire")
-    if impact.warnings and impact.dead_lettered_messages:
-        parts.append(
-            f"would dead-letter {impact.dead_lettered_messages} messages to a missing target"
-        )
+    if impact.warnings and (count := impact.dead_lettered_messages):
+        parts.append(f"would dead-letter {count} messages that their target may not keep")
     if impact.incomplete_resources:
         parts.append(f"affects {impact.incomplete_resources} queues or topics that do not answer")
     return ", and ".join(parts)

@@ -54,8 +54,7 @@ def queue_losses(
         losses.deleted_messages += queue.dead_letter_records
         losses.deleted_bytes += round(queue.dead_letter_records * size)
     if limits.HasField("idle_expiry_ms") and not (queue.sessions or leader.supply.watchers):
-        losses.settings.append("idle_expiry_ms")
-        losses.expires = True
+        _add_expiry(losses, queue.pending_records(store.machine.stable_offset), size)
     return losses
 
 
@@ -63,11 +62,18 @@ def exclusive_losses(info: QueueInfo, asked: PartitionImpactRequest) -> pb.Resou
     """Knows neither ages nor sizes, so it assumes that such a limit removes every message."""
     limits, ready = asked.limits, info.ready_messages
     losses = _losses(asked, ready, ready if limits.HasField("message_ttl_ms") else 0, 0)
-    losses.queue, losses.is_incomplete = info.name, not info.HasField("ready_messages")
+    losses.is_incomplete = not info.HasField("ready_messages")
     if limits.HasField("idle_expiry_ms") and not (info.consumers or losses.is_incomplete):
-        losses.settings.append("idle_expiry_ms")
-        losses.expires = True
+        _add_expiry(losses, ready + info.delayed_messages, 0)
     return losses
+
+
+def _add_expiry(losses: pb.ResourceImpact, messages: int, size: float) -> None:
+    """An expiring queue takes along all messages that have not left it as dead letters."""
+    losses.settings.append("idle_expiry_ms")
+    losses.expires = True
+    losses.deleted_messages = max(losses.deleted_messages, messages - losses.dead_lettered_messages)
+    losses.deleted_bytes = round(losses.deleted_messages * size)
 
 
 def _losses(

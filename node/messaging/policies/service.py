@@ -8,6 +8,7 @@ from functools import partial
 from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.messaging.policies.advice import policy_warnings
 from node.messaging.policies.impact import ImpactEstimator, summary_of
 from node.store.metadata.objects.access import ObjectStore
 from node.store.metadata.objects.commands import PutObject
@@ -87,7 +88,7 @@ class PolicyService:
             return None
         before = policies_of(self._catalog)
         kept = (one for one in before.policies if _identity(one) != _identity(replaced))
-        after = PolicySet([*kept, *added])
+        after = PolicySet([*kept, *added], before)
         # Half of the time is left for the change itself.
         impact = await self._estimator.estimate(
             replaced.namespace, before, after, Deadline(deadline.left_s() / 2)
@@ -98,6 +99,8 @@ class PolicyService:
             raise RequestRefused(
                 "OPERATION_CONFLICT", f"allow_data_loss {text}", violations=violations
             )
+        for policy in added:
+            impact.warnings.extend(policy_warnings(policy, self._catalog.active_machine_count()))
         return impact
 
     def _row_of(self, policy: pb.Policy) -> StoredObject | None:

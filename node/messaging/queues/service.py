@@ -8,6 +8,7 @@ from contextlib import suppress
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
+from node.base.work.runners import PacedItems
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.queue import ReplicatedQueue, ReplicatedServices
@@ -19,6 +20,7 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.topics.model import namespace_of
 from quorumq.v1 import queues_pb2 as pb
 
@@ -157,7 +159,7 @@ class NamedQueues:
         """Asks each node once about its exclusive queues, and leaves out counts that are late."""
         replicated = [queue for queue in queues if isinstance(queue, ReplicatedQueue)]
         deadline = Deadline(min(_LIST_COUNTS_S, Deadline.of(call).left_s()))
-        infos = [queue.settings() for queue in replicated]
+        infos = [queue.settings() async for queue in PacedItems(replicated, MATCHED_PER_TURN)]
         if with_counts:
             counted = await ask_all(replicated, lambda q: q.count(call, deadline, renew=False))
             for place, answer in enumerate(counted):

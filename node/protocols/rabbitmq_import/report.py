@@ -93,7 +93,7 @@ def described_loss(impact: PolicyImpact) -> str:
     parts = (
         (impact.deleted_messages, "deletes {:,} message{}"),
         (impact.expiring_queues, "lets {:,} unused queue{} expire"),
-        (strays, "dead-letters {:,} message{} to a missing target"),
+        (strays, "dead-letters {:,} message{} that the target may not keep"),
         (impact.incomplete_resources, "may delete data of {:,} unreachable resource{}"),
     )
     said = " and ".join(text.format(count, "s" * (count > 1)) for count, text in parts if count)

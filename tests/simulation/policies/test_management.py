@@ -132,7 +132,8 @@ async def test_the_impact_counts_what_would_be_removed(cluster):
     assert resource.deleted_bytes > 0
 
     assert not (await impact_of(cluster, length_max=0, overflow=REJECT)).may_delete_data
-    impact = await impact_of(cluster, length_max=50, dead_letter_exchange="amq.fanout")
+    await bind(cluster, "amq.fanout", "other")
+    impact = await impact_of(cluster, "^ord", length_max=50, dead_letter_exchange="amq.fanout")
     assert (impact.dead_lettered_messages, impact.may_delete_data) == (40, False)
     impact = await impact_of(cluster, length_max=50, dead_letter_exchange="missing")
     assert impact.may_delete_data
@@ -140,6 +141,54 @@ async def test_the_impact_counts_what_would_be_removed(cluster):
     impact = await impact_of(cluster, "^other", idle_expiry_ms=60_000)
     assert (impact.expiring_queues, impact.may_delete_data) == (1, True)
     assert await listed(cluster) == []
+
+
+@simulated(nodes=1)
+async def test_dead_letters_that_reach_no_other_queue_count_as_deleted(cluster):
+    await (await declared(cluster, "plain")).publish(*numbers(5))
+    await (await declared(cluster, "astray", dead_letter_exchange="missing")).publish(*numbers(5))
+    for pattern, route in (
+        ("astray", {}),
+        ("plain", {"dead_letter_exchange": "amq.fanout"}),
+        ("plain", {"dead_letter_exchange": ""}),
+        ("plain", {"dead_letter_exchange": "", "dead_letter_routing_key": "plain"}),
+    ):
+        with refused("OPERATION_CONFLICT", "would delete 3 messages"):
+            await set_policy(cluster, pattern, length_max=2, allow_data_loss=False, **route)
+
+
+@simulated(nodes=1)
+async def test_dead_letters_for_a_queue_with_limits_need_the_confirmation(cluster):
+    await (await declared(cluster, "s.jobs")).publish(*numbers(5))
+    await declared(cluster, "s.dlq")
+    await declared(cluster, "brief", message_ttl_ms=1_000)
+    cases = ("^s", "s.dlq", True), ("jobs", "brief", True), ("jobs", "s.dlq", False)
+    for pattern, target, is_risky in cases:
+        route = {"dead_letter_exchange": "", "dead_letter_routing_key": target}
+        impact = await impact_of(cluster, pattern, length_max=1, **route)
+        assert (impact.dead_lettered_messages, impact.may_delete_data) == (4, is_risky)
+        assert ["may not keep" in one for one in impact.warnings] == [True] * is_risky
+
+
+@simulated(nodes=1)
+async def test_settings_without_effect_get_a_warning(cluster):
+    for fields, text in (
+        ({}, "has no settings"),
+        ({"target": pb.POLICY_TARGET_TOPICS, "message_ttl_ms": 1}, "do not use message_ttl_ms"),
+        ({"target": pb.POLICY_TARGET_QUEUES, "retention_ms": 1_000}, "do not use retention_ms"),
+        ({"retry_delay_ms": 2, "retry_delay_ms_max": 1}, "is above retry_delay_ms_max"),
+        ({"dead_letter_routing_key": "dead"}, "their own dead-letter exchange"),
+        ({"replication_factor": 7}, "is limited to 1"),
+    ):
+        impact = await impact_of(cluster, **fields)
+        assert ([text in one for one in impact.warnings], impact.may_delete_data) == ([True], False)
+
+
+@simulated(nodes=1)
+async def test_the_messages_of_an_expiring_queue_count_as_deleted(cluster):
+    await (await declared(cluster)).publish(*numbers(5))
+    impact = await impact_of(cluster, idle_expiry_ms=60_000, length_max=2)
+    assert (impact.expiring_queues, impact.deleted_messages) == (1, 5)
 
 
 @simulated
@@ -166,6 +215,7 @@ async def test_the_replication_factor_of_new_and_existing_topics(cluster):
     await create(cluster, "new", "", replication_factor=1)
     await asyncio.sleep(10)
     assert [*map(factor, ("old", "new", "scratch", "scratch-queue"))] == [3, 3, 1, 1]
+    assert (await effective(cluster, topic="old"))["replication_factor"][0] == 3
     await create(cluster, "old", "", replication_factor=1)  # Its program starts again.
     with refused("BAD_CONFIG", "a policy requires 3"):
         request = admin.AlterTopicRequest(name="old", config={"replication_factor": 2})

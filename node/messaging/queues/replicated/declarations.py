@@ -14,16 +14,17 @@ from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.topics import AdminTopics
 from node.messaging.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
 from node.messaging.queues.spec import QueueChange, QueueSpec
+from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.access import ObjectStore, not_known
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import full_name
-from node.store.metadata.policies.matching import Subject
+from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.subjects import named_subject, queue_kind
+from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
-from node.store.metadata.topics.names import SEPARATOR, escape
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -158,8 +159,9 @@ class QueueDeclarations:
             raise RequestRefused("ALREADY_EXISTS", f"the object {key} is not a valid queue")
         topic_name, subscription = full_name(spec.topic or key), spec.subscription or SUBSCRIPTION
         topic = self._catalog.topic_by_name(topic_name)
-        if topic is None and (named := self._named_subscription(key, name, spec)) is not None:
-            topic, subscription = named
+        named = None if topic else named_subscription(self._catalog, namespace_of(key), name)
+        if named is not None and spec.may_name(named[0].name):
+            topic, subscription = named[0], named[1].name
             topic_name = topic.name
         elif topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
             # A subscription called `queue` would be a second queue, with the spare topic's name.
@@ -177,6 +179,8 @@ class QueueDeclarations:
             attributes=_checked(spec.attributes),
         )
         subject = named_subject(key, queue_kind(spec.subscription_config.declared), name)
+        if served := spec.attributes.get(HOLDING_ATTRIBUTE):
+            subject = named_subject(served.decode(), ResourceKind.TOPIC)
         return o.DeclareQueue(
             put=o.PutObject(
                 kind=QUEUE_KIND,
@@ -190,15 +194,6 @@ class QueueDeclarations:
             topic=_NO_TOPIC if topic else self._new_topic(topic_name, spec, subject),
             subscription=_new_subscription(topic_name, subscription, spec, topic is None),
         )
-
-    def _named_subscription(self, key: str, name: str, spec: QueueSpec) -> tuple[Topic, str] | None:
-        """Returns the existing subscription that a name of the form TOPIC::SUBSCRIPTION means."""
-        first, _, last = name.rpartition(SEPARATOR)
-        if not (first and last):
-            return None
-        topic = self._catalog.topic_by_name(f"{namespace_of(key)}/{escape(first)}")
-        row = self._catalog.subscription_by_name(topic.number, escape(last)) if topic else None
-        return (topic, row.name) if topic and row and spec.may_name(topic.name) else None
 
     def _new_topic(self, name: str, spec: QueueSpec, queue: Subject) -> t.CreateTopic:
         overrides = spec.topic_config

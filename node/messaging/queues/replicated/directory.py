@@ -13,9 +13,10 @@ from google.protobuf.message import DecodeError
 
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.public_rows import topic_config
+from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import SubscriptionKind, namespace_of
-from node.store.metadata.topics.names import SEPARATOR, unescape
+from node.store.metadata.topics.names import unescape
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -95,8 +96,7 @@ class QueueDirectory:
         row = self._catalog.subscription_by_id(subscription_id)
         if row is None or (topic := self._catalog.topic(row.topic)) is None:
             return None
-        namespace, _, short = topic.name.partition("/")
-        return namespace, SEPARATOR.join(unescape(one) or one for one in (short, row.name))
+        return namespace_of(topic.name), subscription_name(topic, row)
 
     def name_of(self, topic: str, subscription: str) -> str:
         """Returns the name of the subscription's queue, or an empty string if it is none."""

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable
 from contextlib import suppress
+from copy import deepcopy
 from enum import Enum
+from itertools import chain
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -12,6 +15,7 @@ from google.protobuf.message import DecodeError
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND
 from node.store.metadata.policies.patterns import NamePattern, compile_pattern
 from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
@@ -50,22 +54,44 @@ class Matched(NamedTuple):
 
 
 UNMATCHED = Matched()
+_Result = tuple[int, Matched]  # with the generation of the set that found it
+
+
+class _Rule(NamedTuple):
+    """Holds what decides whether a policy applies. Rules sort by precedence."""
+
+    rank: tuple[int, str]
+    target: int
+    pattern: NamePattern
+    policy: pb.Policy
+    since: int  # the generation from which all sets have had it
 
 
 class PolicySet:
-    """Holds the policies of one version of the catalog, or those that a change would leave."""
+    """Holds the policies of one version of the catalog, or those that a change would leave.
 
-    def __init__(self, policies: Iterable[pb.Policy]) -> None:
-        self.policies = sorted(policies, key=lambda one: (-one.priority, one.name))
-        self._ranked: dict[tuple[str, bool], list[tuple[pb.Policy, NamePattern]]] = {}
-        self._matched: dict[Subject, Matched] = {}
+    It continues from the results of an `earlier` set. Matching all names against all patterns
+    again would take seconds after each change.
+    """
+
+    def __init__(self, policies: Iterable[pb.Policy], earlier: PolicySet | None = None) -> None:
+        self.policies = sorted(policies, key=_rank)
+        earlier = earlier if self.policies else None
+        self._generation: int = earlier._generation + 1 if earlier else 0
+        self._matched: dict[Subject, _Result] = earlier._matched.copy() if earlier else {}
+        self._since: dict[tuple[object, ...], int] = {}
+        self._ranked: dict[tuple[str, bool], list[_Rule]] = {}
+        self._added: dict[tuple[str, bool, int], list[_Rule]] = {}  # after a generation
         self._fields = {
             field.name for one in self.policies for field, _ in one.settings.ListFields()
         }
-        for policy in self.policies:
+        known = earlier._since if earlier else {}
+        for one in self.policies:
+            key = one.namespace, one.is_operator, _rank(one), one.target, one.pattern
+            since = self._since[key] = known.get(key, self._generation)
             with suppress(ValueError):  # Only a restore can store an unchecked pattern.
-                entry = policy, compile_pattern(policy.pattern)
-                self._ranked.setdefault((policy.namespace, policy.is_operator), []).append(entry)
+                rule = _Rule(_rank(one), one.target, compile_pattern(one.pattern), one, since)
+                self._ranked.setdefault((one.namespace, one.is_operator), []).append(rule)
 
     def __bool__(self) -> bool:
         return bool(self.policies)
@@ -78,27 +104,57 @@ class PolicySet:
         """Takes None for a resource of the broker's own, to which no policy applies."""
         if subject is None or not self.policies:
             return UNMATCHED
-        if (matched := self._matched.get(subject)) is None:
+        generation, known = self._matched.get(subject, (-1, UNMATCHED))
+        if generation != self._generation:
             if len(self._matched) >= _REMEMBERED_MAX:
                 self._matched.clear()
-            matched = Matched(self._first(subject, False), self._first(subject, True))
-            self._matched[subject] = matched
-        return matched
+            known = Matched(
+                self._first(subject, False, generation, known.policy),
+                self._first(subject, True, generation, known.operator),
+            )
+            if subject.name == DEAD_LETTER_QUEUE:
+                known = Matched(*map(_without_expiry, known))
+            self._matched[subject] = self._generation, known
+        return known
 
-    def _first(self, subject: Subject, is_operator: bool) -> pb.Policy | None:
-        targets = pb.POLICY_TARGET_ALL, *subject.kind.value
-        for policy, pattern in self._ranked.get((subject.namespace, is_operator), ()):
-            if policy.target in targets and pattern.occurs_in(subject.name):
-                return policy
+    def _first(
+        self, subject: Subject, is_operator: bool, generation: int, former: pb.Policy | None
+    ) -> pb.Policy | None:
+        """Skips the rules that `generation` has tried in vain before it found `former`."""
+        ranked = self._ranked.get((subject.namespace, is_operator), [])
+        if (added := self._added.get(key := (subject.namespace, is_operator, generation))) is None:
+            added = self._added[key] = [rule for rule in ranked if rule.since > generation]
+        rules: Iterable[_Rule] = added
+        if former is not None:
+            start = (_rank(former),)
+            rules = chain(added[: bisect_left(added, start)], ranked[bisect_left(ranked, start) :])
+        name, targets = subject.name, (pb.POLICY_TARGET_ALL, *subject.kind.value)
+        for rule in rules:
+            if rule.target in targets and rule.pattern.occurs_in(name):
+                return rule.policy
         return None
+
+
+def _without_expiry(policy: pb.Policy | None) -> pb.Policy | None:
+    """ActiveMQ.DLQ seldom has a consumer, and a dead letter would not create it again."""
+    if policy is not None:
+        (policy := deepcopy(policy)).settings.ClearField("idle_expiry_ms")
+    return policy
+
+
+def _rank(policy: pb.Policy) -> tuple[int, str]:
+    return -policy.priority, policy.name
 
 
 def policies_of(catalog: TopicTables) -> PolicySet:
     """Returns the same instance until a policy changes."""
-    if not isinstance(known := catalog.policy_set, PolicySet):
+    known = catalog.policy_set
+    if not isinstance(known, PolicySet) or catalog.is_policy_set_stale:
         rows = (*catalog.objects_of(POLICY_KIND), *catalog.objects_of(OPERATOR_POLICY_KIND))
         found = (stored_policy(row.kind, row.name, row.value) for row in rows)
-        known = catalog.policy_set = PolicySet(filter(None, found))
+        earlier = known if isinstance(known, PolicySet) else None
+        known = catalog.policy_set = PolicySet(filter(None, found), earlier)
+        catalog.is_policy_set_stale = False
     return known
 
 

@@ -12,7 +12,8 @@ PATTERN_STEPS_MAX = 10_000
 
 # The step limit does not count the work of these, and a verb could raise the limit.
 _UNBOUNDED = re.compile(r"\\[1-9gk]|\(\?(?:P[=>]|R|&|[+-]?[0-9])|\(\*")
-_LITERAL_START = re.compile(r"\^((?:(?:[A-Za-z0-9_/:@-]|\\[./:@_-])(?![*?{]))*)(?![\\(])")
+_PLAIN_GROUP = re.compile(r"\([^()\[\\#]*\)")
+_LITERAL_START = re.compile(r"(\^?)((?:(?:[A-Za-z0-9_/:@-]|\\[./:@_-])(?![*?{]))*)(?![\\(])")
 
 
 class NamePattern:
@@ -35,11 +36,13 @@ class NamePattern:
             self._match = pcre2.compile(whole, jit=False).match
         except pcre2.LibraryError as error:
             raise ValueError(f"is not a regular expression: {error}") from None
-        start = None if "|" in text else _LITERAL_START.match(text)
-        self._start = start[1].replace("\\", "") if start else ""
+        # Most names lack the text with which a pattern begins, and need no call of the engine.
+        start = None if "|" in _PLAIN_GROUP.sub("", text) else _LITERAL_START.match(text)
+        self._literal = start[2].replace("\\", "") if start else ""
+        self._start = self._literal if start and start[1] else ""
 
     def occurs_in(self, name: str) -> bool:
-        if not name.startswith(self._start):
+        if self._literal not in name or not name.startswith(self._start):
             return False
         try:
             return self._match(name.encode(errors="replace")) is not None

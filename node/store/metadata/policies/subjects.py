@@ -8,7 +8,7 @@ from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.topics.model import Subscription, Topic
-from node.store.metadata.topics.names import unescape
+from node.store.metadata.topics.names import SEPARATOR, unescape
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1.admin_pb2 import SubscriptionConfig
@@ -30,7 +30,10 @@ def queue_kind(declared: QueueConfig) -> ResourceKind:
 
 
 def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
-    """A queue subscription without a name of its own has that of its topic."""
+    """A queue subscription without a name of its own has that of its topic.
+
+    It keeps that when it is named TOPIC::SUBSCRIPTION, which must neither lift nor add a limit.
+    """
     topic = catalog.topic(row.topic)
     if topic is None or held_for(catalog, topic.name):
         return None
@@ -40,6 +43,8 @@ def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
     definition = _definition(stored)
     if definition.owns_topic and _SUBSCRIBER_ATTRIBUTE in definition.attributes:
         return None  # Its member queues have the messages and the consumers, so it looks unused.
+    if not definition.owns_subscription and SEPARATOR in definition.name:
+        return named_subject(topic.name, kind)
     return named_subject(stored.name, kind, definition.name)
 
 

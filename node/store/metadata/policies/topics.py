@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.holding_queues import held_for
 from node.store.metadata.policies.matching import (
     Matched,
     ResourceKind,
@@ -20,7 +21,7 @@ from node.store.metadata.policies.precedence import (
     values_of,
     with_source,
 )
-from node.store.metadata.policies.subjects import topic_subject
+from node.store.metadata.policies.subjects import named_subject, topic_subject
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredExchange
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
@@ -47,6 +48,12 @@ def topic_values(
     return combine(with_source(own, OWN), matched, fields, own=own)
 
 
+def attainable_values(catalog: TopicTables, topic: Topic, values: Settings) -> Settings:
+    """Limits the replication factor in `topic_values` to what the cluster's size allows."""
+    most = max(topic.replication_factor, catalog.active_machine_count())
+    return values | {_FACTOR: values[_FACTOR]._replace(value=min(values[_FACTOR].value, most))}
+
+
 def maintained_settings(catalog: TopicCatalog, number: int) -> TopicSettings | None:
     """Works like `settings_of_number`, but includes the retention of policies."""
     settings, policies = settings_of_number(catalog, number), policies_of(catalog)
@@ -66,6 +73,13 @@ def policy_factor(catalog: TopicTables, subject: Subject | None) -> int:
     """Returns the replication factor that policies ask for, within the cluster's size, or 0."""
     wanted = combine({}, policies_of(catalog).matching(subject), (_FACTOR,), own={}).get(_FACTOR)
     return min(wanted.value, catalog.active_machine_count()) if wanted else 0
+
+
+def topic_factor(catalog: TopicTables, topic: Topic) -> int:
+    """Works like `policy_factor`. A holding queue gets the replicas of the topic that it serves."""
+    if (served := held_for(catalog, topic.name)) is not None:
+        return policy_factor(catalog, named_subject(served, ResourceKind.TOPIC))
+    return policy_factor(catalog, topic_subject(catalog, topic))
 
 
 def exchange_subject(exchange: StoredExchange) -> Subject | None:

@@ -33,6 +33,7 @@ class TopicTables(Tables):
 
     # These rise with every change of such a row. They differ between nodes, and serve caches.
     subscription_changes = object_changes = policy_changes = 0
+    policy_set: object = None
 
     def _clear(self) -> None:
         super()._clear()
@@ -92,7 +93,7 @@ class TopicTables(Tables):
     def _forget_policies(self) -> None:
         """Readers keep the decoded policies here, and their results by topic or subscription id."""
         self.policy_changes += 1
-        self.policy_set: object = None
+        self.is_policy_set_stale = True
         self.policy_results: dict[str, object] = {}
 
     def _topic_changed(self, old: Topic | None, _new: Topic | None) -> None:

@@ -6,7 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from node.store.metadata.policies.matching import PolicySet, ResourceKind, Subject
 from node.store.metadata.policies.patterns import NamePattern
+from quorumq.v1 import policies_pb2 as pb
 
 PIECES = [
     "a",
@@ -23,6 +25,10 @@ PIECES = [
     "(?<!b)",
     "$",
     "[ab]",
+    "^",
+    "(a|b)",
+    "[(]",
+    "[)]",
 ]
 
 
@@ -37,6 +43,9 @@ PIECES = [
         ("^((?!dlq).)*$", "x" * 1_000, True),
         ("^ab(?#comment)?c", "ac", True),
         (r"^ab\E?c", "ac", True),
+        ("a[(]|b[)]", "b)", True),
+        (r"a\(|b\)", "b)", True),
+        ("a(b|c)|d", "d", True),
         ("(?i)^ORDERS", "orders", True),
         ("^[[:digit:]]+$", "123", True),
         ("^größe$", "größe", True),
@@ -49,7 +58,7 @@ def test_matching(pattern, name, is_match):
 
 @given(st.lists(st.sampled_from(PIECES), max_size=6), st.text("ab.", max_size=5))
 def test_the_literal_start_changes_no_result(pieces, name):
-    text = "^" + "".join(pieces)
+    text = "".join(pieces)
     try:
         expected, pattern = re.compile(text), NamePattern(text)
     except (re.error, ValueError):
@@ -63,3 +72,35 @@ def test_the_literal_start_changes_no_result(pieces, name):
 def test_refusals(pattern):
     with pytest.raises(ValueError, match=r"^(is|has) "):
         NamePattern(pattern)
+
+
+POLICIES = st.builds(
+    pb.Policy,
+    name=st.sampled_from("pqrs"),
+    pattern=st.sampled_from(["", "a", "^b", "c"]),
+    priority=st.integers(0, 1),
+    target=st.sampled_from([pb.POLICY_TARGET_ALL, pb.POLICY_TARGET_TOPICS]),
+    is_operator=st.booleans(),
+)
+SUBJECTS = [Subject("", name, ResourceKind.CLASSIC_QUEUE) for name in ("a", "ba", "c", "d")]
+CHANGES = st.tuples(POLICIES, st.booleans(), st.lists(st.sampled_from(SUBJECTS)))
+
+
+@given(st.lists(CHANGES, min_size=8))
+def test_a_set_that_continues_from_another_matches_like_a_new_one(changes):
+    stored, current = {}, None
+    for policy, is_deleted, asked in changes:
+        stored[policy.name, policy.is_operator] = None if is_deleted else policy
+        policies = [one for one in stored.values() if one is not None]
+        current = PolicySet(policies, current)
+        for subject in asked:
+            assert current.matching(subject) == PolicySet(policies).matching(subject)
+
+
+def test_a_change_does_not_repeat_the_matches_that_have_failed(monkeypatch):
+    policies = [pb.Policy(name=name, pattern=name, target=pb.POLICY_TARGET_ALL) for name in "xyz"]
+    (earlier := PolicySet(policies[:2])).matching(SUBJECTS[0])
+    tried = []
+    monkeypatch.setattr(NamePattern, "occurs_in", lambda _, name: tried.append(name))
+    PolicySet(policies, earlier).matching(SUBJECTS[0])
+    assert tried == ["a"]

@@ -1,0 +1,99 @@
+"""Finds what a change of policies does that its author may not intend."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from node.delivery.dead_letters.targets import QueueAddress, TargetFinder
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.matching import PolicySet
+from node.store.metadata.policies.precedence import QUEUE_FIELDS, RETENTION_FIELDS
+from node.store.metadata.policies.queues import subscription_values
+from node.store.metadata.policies.subjects import queue_subject
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.model import SubscriptionKind
+from node.store.metadata.topics.names import escape
+from quorumq.v1 import policies_pb2 as pb
+
+_REMOVING_FIELDS = ("message_ttl_ms", "length_max", "length_bytes_max", "idle_expiry_ms")
+_USABLE_FIELDS = {
+    pb.POLICY_TARGET_ALL: tuple(pb.PolicySettings.DESCRIPTOR.fields_by_name),
+    pb.POLICY_TARGET_TOPICS: (*RETENTION_FIELDS, "replication_factor"),
+    pb.POLICY_TARGET_EXCHANGES: ("alternate_exchange",),
+}
+
+
+def policy_warnings(policy: pb.Policy, active_nodes: int) -> Iterator[str]:
+    settings = policy.settings
+    given = [field.name for field, _ in settings.ListFields()]
+    usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, "replication_factor"))
+    if not given:
+        yield "the policy has no settings, but still takes the place of those with a lower priority"
+    if unused := [name for name in given if name not in usable]:
+        yield f"the resources to which the policy applies do not use {', '.join(unused)}"
+    if "retry_delay_ms_max" in given and settings.retry_delay_ms > settings.retry_delay_ms_max:
+        yield "retry_delay_ms is above retry_delay_ms_max, which limits every delay"
+    if "dead_letter_routing_key" in given and "dead_letter_exchange" not in given:
+        yield "dead_letter_routing_key applies only to queues with their own dead-letter exchange"
+    if settings.replication_factor > active_nodes:
+        yield f"replication_factor is limited to {active_nodes}, the number of active nodes"
+
+
+class Destination(NamedTuple):
+    """Describes where dead letters go. Without a `warning`, its queues keep them."""
+
+    queues: set[QueueAddress]
+    warning: str = ""
+
+
+class DeadLetterDestinations:
+    """Follows the dead-letter exchanges of one namespace, under the policies after a change."""
+
+    def __init__(
+        self,
+        catalog: TopicCatalog,
+        namespace: str,
+        policies: PolicySet,
+        is_queue: Callable[[str], object],
+    ) -> None:
+        self._catalog = catalog
+        self._namespace = namespace
+        self._policies = policies
+        self._is_queue = is_queue
+        self._finder = TargetFinder(catalog)
+        self._known: dict[tuple[str, str | None], Destination] = {}
+
+    def of(self, exchange: str, key: str | None) -> Destination:
+        if (exchange, key) not in self._known:
+            self._known[exchange, key] = self._follow(exchange, key)
+        return self._known[exchange, key]
+
+    def _follow(self, exchange: str, key: str | None) -> Destination:
+        is_named = exchange == DEFAULT_EXCHANGE and key
+        target = f"the dead-letter {f'queue {key!r}' if is_named else f'exchange {exchange!r}'}"
+        if self._catalog.exchange(self._namespace, exchange) is None or (
+            is_named and not self._is_queue(f"{self._namespace}/{escape(key or '')}")
+        ):
+            return Destination(
+                set(), f"{target} does not exist, so dead letters would be discarded"
+            )
+        if not (queues := self._finder.queues_behind(self._namespace, exchange, key)):
+            return Destination(set(), f"{target} has no queue, so dead letters would be discarded")
+        for queue in queues:
+            if limits := self._limits_of(queue):
+                holder = target if is_named else f"a queue of {target}"
+                return Destination(
+                    set(queues), f"{holder} has {limits}, and may not keep dead letters"
+                )
+        return Destination(set(queues))
+
+    def _limits_of(self, queue: QueueAddress) -> str:
+        topic = self._catalog.topic_by_name(queue.topic)
+        row = topic and self._catalog.subscription_by_name(topic.number, queue.subscription)
+        if not row or row.kind is not SubscriptionKind.QUEUE:
+            return ""
+        values = subscription_values(
+            row, self._policies.matching(queue_subject(self._catalog, row))
+        )
+        return ", ".join(name for name in _REMOVING_FIELDS if name in values)
