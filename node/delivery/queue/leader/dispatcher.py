@@ -132,7 +132,7 @@ class Dispatcher:
         self._propose_lingering()
         index = self.local.group.last_index + 1
         for leader in self._busy.values():
-            yield from leader.planner.grant_appended(append, index=index)
+            yield from leader.grant_appended(append, index=index)
 
     def _propose_lingering(self) -> None:
         if self._linger_timer is not None and self._in_flight is None and not self._is_deposed():

@@ -15,8 +15,10 @@ from typing import Any, Self
 
 from cluster.api import NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.budget import SLICE_US
+from node.delivery.queue.leader.parked_pulls import ParkedPull
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.supply import SupplyWatcher
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -43,10 +45,11 @@ class LeaderLink:
     `find` takes a group id and a subscription id, and raises NotLeader or RequestRefused.
     """
 
-    def __init__(self, find: FindQueue, repair: Repair) -> None:
+    def __init__(self, find: FindQueue, repair: Repair, tasks: TaskGroup) -> None:
         self._consumer: pb.OpenConsumer | None = None
         self._find = find
         self._repair = repair
+        self._tasks = tasks
         self._attached: dict[int, AttachedPartition] = {}  # by partition
         self._changed: dict[AttachedConsumer, None] = {}  # consumers with something to send
         self._watches: dict[int, tuple[QueueLeader, SupplyWatcher]] = {}  # by partition
@@ -74,6 +77,8 @@ class LeaderLink:
                 self.acknowledge(ack.partition, ack.request, ack.renews_credit, answer)
             case "watch":
                 self._watch(self._consumer, request.watch)
+            case "park":
+                self._park(request.park)
             case "spare_credit":
                 partitions = set(request.spare_credit.partitions)
                 for partition, one in self._attached.items():
@@ -211,6 +216,19 @@ class LeaderLink:
         if partition in self._watches:
             leader, watcher = self._watches.pop(partition)
             leader.supply.watchers.pop(watcher, None)
+            leader.parked.withdraw_all(self)
+
+    def _park(self, request: pb.ParkPull) -> None:
+        if (partition := request.partition) not in self._watches:
+            return  # The serving node has been or will be notified.
+        parked = self._watches[partition][0].parked
+        if not request.HasField("pull"):
+            parked.withdraw(self, request.withdrawn_session_id)
+            return
+        served = pb.PullServed(partition=partition, session_id=request.pull.consumer.session_id)
+        until = asyncio.get_running_loop().time() + request.wait_ms / 1000
+        notify = partial(self._respond, pull_served=served)
+        parked.park(ParkedPull(request.pull, partition, until, self, notify, self._tasks))
 
     # --- responses -------------------------------------------------------------------------------
 

@@ -7,16 +7,19 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.base.records.groups import GROUPED
+from node.base.records.ingest import FEATURES
 from node.base.rpc.errors import refused_of
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
-from node.partition.commands import Append, Stamp
+from node.partition.commands import ADDRESSED, Append, Stamp
 from node.partition.queues.turn import DUE, QueueTurn
 from node.store.metadata.holding_queues import HOLDING_EXCHANGE
 from node.store.metadata.topics.subscription_settings import QueueSettings
@@ -24,6 +27,8 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 # The reasons of dead letters that outlived their TTL, and that exceeded the queue's length.
 EXPIRED = "expired"
 MAXLEN = "maxlen"
+
+_NOT_FOR_ANY_PULL = FEATURES["delay"] | ADDRESSED | GROUPED
 
 
 class LeasePlanner(LeaderPart):
@@ -107,7 +112,8 @@ class LeasePlanner(LeaderPart):
 
     def grant_appended(self, append: Append, *, index: int) -> list[int]:
         """Returns this queue's part of `Append.grants` for the entry at `index`."""
-        if not self._consumers:
+        # A turn can lease ahead to a pull only if the scheduler knows all Appends in flight.
+        if not (self._consumers or self._supply.watchers):
             return []
         self.update_hold()
         settings = self._settings()
@@ -116,6 +122,21 @@ class LeasePlanner(LeaderPart):
         if self._scheduler.recalls.take():
             self._recall_ahead(settings)
         return grants
+
+    def expects_supply(self, append: Append) -> bool:
+        """Returns whether a new pull would probably be leased records of a proposed Append, and
+        no earlier ones are on offer."""
+        settings, consumers = self._settings(), self._consumers
+        return (
+            not (
+                append.features & _NOT_FOR_ANY_PULL
+                or append.transaction
+                or self._supply.current.records
+            )
+            and not (consumers.active_session_id or consumers.selector.priority_min)
+            and not (examines_records(settings) or self._tracks_sessions(settings))
+            and self._scheduler.plan.capacity > 0
+        )
 
     def _recall_ahead(self, settings: QueueSettings) -> None:
         """Takes back what is leased ahead. Shared sessions keep it unless the queue promises strict
@@ -177,18 +198,20 @@ class LeasePlanner(LeaderPart):
 
     def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:
         """Serves them at once, unless a policy that tracks sessions must see them open first."""
+        if not self._consumers.opening or self._tracks_sessions(settings):
+            return nullcontext()
+        return self._consumers.serving_new_pulls()
+
+    def _tracks_sessions(self, settings: QueueSettings) -> bool:
         scheduler = self._scheduler
-        if (
-            not self._consumers.opening
-            or settings.single_active_consumer
+        return bool(
+            settings.single_active_consumer
             or settings.message_groups
             or scheduler.groups.are_seen
             or scheduler.targeting.is_in_use
             or scheduler.backlog.suspects
             or self._isolation.is_active
-        ):
-            return nullcontext()
-        return self._consumers.serving_new_pulls()
+        )
 
     def _report_supply(self) -> None:
         supply, suspects = self._scheduler.supply, self._scheduler.ready_suspects

@@ -25,6 +25,7 @@ from node.delivery.queue.leader.idle_mark import QueueIdleMark
 from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.leader.lifetime import QueueLifetime
+from node.delivery.queue.leader.parked_pulls import ParkedPulls
 from node.delivery.queue.leader.planner import LeasePlanner
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.sessions import QueueSessions
@@ -97,6 +98,7 @@ class QueueLeader:
         self.planner = LeasePlanner(
             context, self.supply, hold, on_damage, self.reserves.give_back_all
         )
+        self.parked = ParkedPulls(context, self.sessions, self.supply, self.settle)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
 
     @property
@@ -154,6 +156,15 @@ class QueueLeader:
             return True
         self.sync_from_state()
         return self.planner.admit(append, settings, index=index)
+
+    def grant_appended(self, append: Append, *, index: int) -> list[int]:
+        """Returns this queue's part of `Append.grants` for the entry at `index`. The records that
+        consumers leave go to parked pulls, in a turn that follows the Append at once."""
+        grants = self.planner.grant_appended(append, index=index)
+        if self.parked and self.planner.expects_supply(append):
+            left = append.record_count - sum(grants[4::5])
+            self.parked.serve(left - self.consumers.selector.credit_up_to(left))
+        return grants
 
     async def refresh(self) -> None:
         """Returns when new records are classified, and due times and deadlines are processed."""
@@ -302,6 +313,7 @@ class QueueLeader:
         self.sessions.closings.end(error)
         self.dead_letters.end()
         self.reserves.end()
+        self.parked.end()
         self.supply.end(refusal)
         for consumer in self.consumers:
             self.consumers.remove(consumer)

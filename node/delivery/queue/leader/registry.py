@@ -53,6 +53,7 @@ class DispatcherRegistry:
         on_dead_letters: Callable[[LocalReplica, QueueLeader], None],
     ) -> None:
         self._router = router
+        self._tasks = tasks
         self.growth_order = GrowthOrder(router, tasks)
         self.budget = WorkBudget()
         self._context = DispatcherContext(
@@ -119,7 +120,7 @@ class DispatcherRegistry:
 
     def link(self) -> LeaderLink:
         """Returns a new link for the node that serves a consumer."""
-        return LeaderLink(self.queue_leader, self._router.repair)
+        return LeaderLink(self.queue_leader, self._router.repair, self._tasks)
 
     async def serve(self, requests: AsyncIterator[pb.ConsumeLinkRequest], call: PeerCall) -> None:
         """Serves a link that another node has opened."""

@@ -70,18 +70,15 @@ def needs_classification(batch_features: int, settings: QueueSettings) -> bool:
     return bool(
         batch_features & (SCHEDULED | ADDRESSED)
         or examines_records(settings)
+        or settings.tenant_header
         or (settings.rules is not None and settings.rules.needs_rows)
     )
 
 
 def examines_records(settings: QueueSettings) -> bool:
-    """Returns whether the content of each record decides if and when it is leased."""
+    """Returns whether the content of each record decides whether it may be leased."""
     return bool(
-        settings.subject_filter
-        or settings.filter
-        or settings.selector
-        or settings.tenant_header
-        or settings.ordered_by_key
+        settings.subject_filter or settings.filter or settings.selector or settings.ordered_by_key
     )
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from node.base.records.compression import COMPRESSED
 from node.base.records.ingest import ADAPTED_PRIORITY_MAX, FEATURES
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
@@ -42,10 +43,17 @@ def priority_range(batch_features: int, columns: bytes, settings: QueueSettings)
     return min(*priorities, most), min(max(priorities), most)
 
 
+def _may_have_tenants(append: Append, settings: QueueSettings) -> bool:
+    """A lease from the cursor cannot carry a tenant, which its records need if they return."""
+    if not (name := settings.tenant_header):
+        return False
+    return bool(append.features & COMPRESSED) or name.encode() in bytes(append.batch)
+
+
 def terms_of(append: Append, priority: int, settings: QueueSettings) -> LeaseTerms | None:
     """Returns the terms of a stamped batch whose records have this priority. Returns None unless
     they are all due, unexpired and alike."""
-    if append.features & (FEATURES["delay"] | ADDRESSED):
+    if append.features & (FEATURES["delay"] | ADDRESSED) or _may_have_tenants(append, settings):
         return None
     rules, now_ms = settings.rules, append.stamp.wall_time_ms
     queue_ttl_ms = None if rules is None else rules.message_ttl_ms

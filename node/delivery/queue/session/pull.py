@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import itertools
 import zlib
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from cluster import features
@@ -25,6 +25,7 @@ from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.budget import LARGE_BYTES
 from node.delivery.consumer_stream import check_session_timeout, requested_partitions
 from node.delivery.queue.leader.leader_link import AttachedPartition
+from node.delivery.queue.leader.parked_pulls import COLLECT_S, PullConsumer, undelivered
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import receipts_of
@@ -174,10 +175,10 @@ class PullService:
         try:
             leased = await self._lease(search, request, wait_until)
         except (asyncio.CancelledError, RequestRefused):
-            if pull.single_attempt and search.leasing_group_id:
-                with contextlib.suppress(TaskGroupClosing):
-                    self._tasks.start(self._release_abandoned(search), name="abandoned pull")
+            self._give_up(search)
             raise
+        if not leased.deliveries:
+            self._give_up(search)
         statuses = [
             wire.PartitionStatus(partition=partition, error=refused.error)
             for partition, refused in sorted(search.errors.items())
@@ -207,8 +208,19 @@ class PullService:
                 return leased
         request.is_direct = False
         with self._pools.join(search.topic, subscription_id, search.partitions) as pool:
-            poll = LongPoll(pool, request, search.partitions)
-            return await self._wait(search, poll, request, wait_until)
+            parking = self._pools.parking(subscription_id) if self._may_park(request) else None
+            poll = LongPoll(pool, request, search.partitions, parking)
+            try:
+                return await self._wait(search, poll, request, wait_until)
+            finally:
+                if not poll.withdraw():
+                    search.leasing_group_id = search.topic.group_ids[search.partitions[0]]
+
+    def _may_park(self, request: own.PullPartitionRequest) -> bool:
+        """A short lease could expire, and count as an attempt, before the leader releases it."""
+        consumer, version = request.consumer, self._router.catalog.counters.machine_version
+        is_long = consumer.lease_ms >= 2_000 * COLLECT_S
+        return is_long and not consumer.selector and version >= features.GRANT_TERMS
 
     async def _try_once(
         self, search: _Search, request: own.PullPartitionRequest
@@ -234,6 +246,11 @@ class PullService:
         if not leased.deliveries:
             search.leasing_group_id = 0
         return leased
+
+    def _give_up(self, search: _Search) -> None:
+        if search.is_single_attempt and search.leasing_group_id:
+            with contextlib.suppress(TaskGroupClosing):
+                self._tasks.start(self._release_abandoned(search), name="abandoned pull")
 
     async def _release_abandoned(self, search: _Search) -> None:
         """Returns the records of a pull that nobody will receive. If it fails, they expire."""
@@ -389,29 +406,18 @@ class PullService:
         local.note_pull(request.consumer.subscription_id)
         if leader.idle_mark.is_set:
             await leader.idle_mark.record_use()
+        served = await leader.parked.collect(request)
         is_repeat = leader.sessions.may_hold_records(session_id)
-        if not is_repeat and not await _may_find_records(local, leader, request):
+        if not (served or is_repeat or await _may_find_records(local, leader, request)):
             return own.PullPartitionResponse()
-        changed = asyncio.Event()
-        place = own.AttachPartition(partition=local.partition)
-        consumer = AttachedConsumer(request.consumer, place, lambda _: changed.set(), leader.wake)
-        attached = AttachedPartition(local, leader, consumer)
-        if request.consumer.key_runs:
-            # Otherwise a run would end before the newest records of its key.
-            leader.scheduler.is_classifying_all = True
-        leader.attach(consumer)
-        leader.supply.pulls.add(consumer)
-        answer = own.PullPartitionResponse()
+        pull = served or _attach(local, leader, request)
+        consumer, answer = pull.consumer, own.PullPartitionResponse()
         try:
-            if is_repeat:  # grants to the first attempt may still be in flight
-                await leader.settle(own.SettleRequest(), consumer)
-            is_restarted = request.restart_leases and bool(consumer.unsent)
-            if not consumer.unsent:
-                consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
-                await _await_grants(consumer, changed)
-            if is_restarted:
-                await _extend(leader, consumer.unsent, request.consumer.lease_ms)
-            await self._take_deliveries(attached, answer)
+            if served:
+                await _await_grants(consumer, pull.changed)
+            else:
+                await _obtain_leases(leader, pull, request, is_repeat=is_repeat)
+            await self._take_deliveries(AttachedPartition(local, leader, consumer), answer)
             for offset in consumer.skipped:
                 skipped = record_skipped(consumer.limits, local.partition, offset)
                 answer.records_skipped.append(skipped)
@@ -438,13 +444,7 @@ class PullService:
     ) -> own.CloseSessionResponse:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.sessions.dismiss(request.session_id, "the pull was cancelled")
-        # No lease has the id 0. This only puts an entry behind the grants that are in flight.
-        await leader.settle(own.SettleRequest(settled=(0, 0, 0)))
-        number = leader.queue.session_numbers.get(request.session_id)
-        if number is not None:
-            await _undeliver(leader, leader.queue.leases_of[number])
-            await leader.sessions.closings.close(request.session_id)
-        return own.CloseSessionResponse(was_open=number is not None)
+        return own.CloseSessionResponse(was_open=await leader.parked.release(request.session_id))
 
     async def _take_deliveries(
         self, attached: AttachedPartition, answer: own.PullPartitionResponse
@@ -460,7 +460,7 @@ class PullService:
             delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
             bytes_left -= (size := delivery.ByteSize())
             if bytes_left < 0 and answer.deliveries:
-                await _undeliver(leader, [delivery.lease_id, *consumer.unsent])
+                await leader.settle(undelivered([delivery.lease_id, *consumer.unsent]))
                 return
             answer.deliveries.add().CopyFrom(delivery)
             if size >= LARGE_BYTES:
@@ -517,10 +517,30 @@ async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) 
     await outcomes
 
 
-async def _undeliver(leader: QueueLeader, lease_ids: Collection[int]) -> None:
-    """Releases leases that the caller will not see, without counting their delivery."""
-    returned = [number for lease_id in lease_ids for number in (lease_id, 0, 0, 0, 0)]
-    await leader.settle(own.SettleRequest(returned=returned, undelivered=range(len(lease_ids))))
+def _attach(
+    local: LocalReplica, leader: QueueLeader, request: own.PullPartitionRequest
+) -> PullConsumer:
+    pull = PullConsumer.of(request, local.partition, leader.wake)
+    if request.consumer.key_runs:
+        # Otherwise a run would end before the newest records of its key.
+        leader.scheduler.is_classifying_all = True
+    leader.attach(pull.consumer)
+    leader.supply.pulls.add(pull.consumer)
+    return pull
+
+
+async def _obtain_leases(
+    leader: QueueLeader, pull: PullConsumer, request: own.PullPartitionRequest, *, is_repeat: bool
+) -> None:
+    """Finds the leases of an earlier attempt, or else asks for new ones."""
+    consumer = pull.consumer
+    if is_repeat:  # grants to the first attempt may still be in flight
+        await leader.settle(own.SettleRequest(), consumer)
+    if not consumer.unsent:
+        consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
+        await _await_grants(consumer, pull.changed)
+    elif request.restart_leases:
+        await _extend(leader, consumer.unsent, request.consumer.lease_ms)
 
 
 async def _may_find_records(
@@ -595,6 +615,8 @@ async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> N
             while consumer.has_backlog and not (
                 consumer.unsent or consumer.skipped or consumer.detached
             ):
+                if not (consumer.has_credit or consumer.is_in_flight):
+                    break  # It was granted records of an Append that stored nothing.
                 changed.clear()
                 await changed.wait()
     consumer.allow(own.Allow())

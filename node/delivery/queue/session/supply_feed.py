@@ -11,6 +11,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
+from node.delivery.queue.session.parking import PollParking
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as pb
@@ -54,6 +55,10 @@ class DemandPools:
             if not feed.users:
                 feed.changed.set()
 
+    def parking(self, subscription_id: str) -> PollParking:
+        """Returns the parking of a pool that the caller has joined."""
+        return self._feeds[subscription_id].parking
+
     def may_skip_look(self, subscription_id: str, partitions: Sequence[int]) -> bool:
         """Returns whether a new long poll can rely on reports that there are no records.
 
@@ -89,6 +94,7 @@ class _SupplyFeed:
         self, router: PartitionRouter, open_link: Callable[[int], LinkStream], subscription_id: str
     ) -> None:
         self.pool = DemandPool(self._claimed)
+        self.parking = PollParking(self.pool.reporting, self._send_park)
         self.partitions: dict[int, int] = {}  # by group
         self.users = 0
         self.next_look_at = 0.0  # loop time
@@ -152,7 +158,15 @@ class _SupplyFeed:
         if response.HasField("detached"):
             self._lost(link, response.detached.partition)
         elif response.HasField("supply") and self._leads(link, response.supply.partition):
+            is_first = response.supply.partition not in self.pool.reporting
             self.pool.report(response.supply)
+            if is_first:
+                self.parking.linked(response.supply.partition)
+        elif response.HasField("pull_served"):
+            self.parking.served(response.pull_served.partition, response.pull_served.session_id)
+
+    def _send_park(self, park: pb.ParkPull) -> None:
+        self._links[self._watched[park.partition][0]].send(park=park)
 
     def _ended(self, link: NodeLink) -> None:
         del self._links[link.node_id]

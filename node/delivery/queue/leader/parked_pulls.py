@@ -1,0 +1,175 @@
+"""Leases new records to pulls that wait on their nodes, in the Raft round that stores the records.
+
+    parked ──► served ──► collected    by the pull's ordinary request, once its node is notified
+       │          └─────► released     as undelivered, if the pull has ended or does not come
+       └─► withdrawn
+
+A parked pull has no session, so waiting writes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader.context import LeaderPart, QueueContext
+from node.delivery.queue.leader.sessions import QueueSessions
+from node.delivery.queue.leader.supply import SupplyReporter
+from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.v1 import consume_pb2 as pb
+
+COLLECT_S = 1.0  # Then the node of a served pull is assumed to be cut off.
+
+Settle = Callable[[pb.SettleRequest], asyncio.Future[bytes]]
+
+
+@dataclass(slots=True, eq=False)
+class ParkedPull:
+    """Describes a waiting pull. `notify` tells its node, through the link `owner`, to collect."""
+
+    request: pb.PullPartitionRequest
+    partition: int
+    until: float  # loop time
+    owner: object
+    notify: Callable[[], None]
+    tasks: TaskGroup
+
+
+@dataclass(slots=True, eq=False)
+class PullConsumer:
+    """Holds the consumer of a pull, and an event that is set whenever it has changed."""
+
+    consumer: AttachedConsumer
+    changed: asyncio.Event
+
+    @classmethod
+    def of(
+        cls, request: pb.PullPartitionRequest, partition: int, wake: Callable[[], None]
+    ) -> PullConsumer:
+        changed, place = asyncio.Event(), pb.AttachPartition(partition=partition)
+        consumer = AttachedConsumer(request.consumer, place, lambda _: changed.set(), wake)
+        return cls(consumer, changed)
+
+
+class ParkedPulls(LeaderPart):
+    """Serves the parked pulls in the order of their arrival. All tables are by session id."""
+
+    def __init__(
+        self, context: QueueContext, sessions: QueueSessions, supply: SupplyReporter, settle: Settle
+    ) -> None:
+        super().__init__(context)
+        self._sessions = sessions
+        self._supply = supply
+        self._settle = settle
+        self._parked: dict[str, ParkedPull] = {}
+        self._served: dict[str, tuple[ParkedPull, PullConsumer, asyncio.TimerHandle]] = {}
+        self._releases: dict[str, asyncio.Event] = {}  # set when the leases are released
+
+    def __bool__(self) -> bool:
+        return bool(self._parked)
+
+    def park(self, pull: ParkedPull) -> None:
+        self._parked[pull.request.consumer.session_id] = pull
+
+    def withdraw(self, owner: object, session_id: str) -> None:
+        """Forgets a pull that has ended, and releases the leases that it has not collected."""
+        if session_id in self._parked and self._parked[session_id].owner is owner:
+            del self._parked[session_id]
+        if session_id in self._served and self._served[session_id][0].owner is owner:
+            self._release_uncollected(session_id)
+
+    def withdraw_all(self, owner: object) -> None:
+        for session_id in (*self._parked, *self._served):
+            self.withdraw(owner, session_id)
+
+    def serve(self, records: int) -> None:
+        """Attaches pulls with credit for this many records, so that the next turn leases them."""
+        loop = asyncio.get_running_loop()
+        while records > 0 and self._parked:
+            pull = self._parked.pop(session_id := next(iter(self._parked)))
+            if loop.time() >= pull.until or self._is_in_use(session_id):
+                continue
+            request = pull.request
+            served = PullConsumer.of(request, pull.partition, self._wake)
+            self._sessions.attach(served.consumer)
+            self._supply.pulls.add(served.consumer)
+            served.consumer.allow(pb.Allow(records=request.records_max, bytes=request.bytes_max))
+            timer = loop.call_later(COLLECT_S, self._release_uncollected, session_id)
+            self._served[session_id] = pull, served, timer
+            pull.notify()
+            records -= request.records_max
+
+    def _is_in_use(self, session_id: str) -> bool:
+        """Returns whether another copy of the request is or was being served."""
+        return (
+            self._sessions.may_hold_records(session_id)
+            or self._consumers.get(session_id) is not None
+            or session_id in self._served
+            or session_id in self._releases
+        )
+
+    async def collect(self, request: pb.PullPartitionRequest) -> PullConsumer | None:
+        """Returns the attached consumer of a served pull, which the caller must detach.
+
+        It waits for a release that has begun, or the pull would receive leases that are ending.
+        """
+        session_id = request.consumer.session_id
+        if session_id in self._served and _differ(self._served[session_id][0].request, request):
+            self._release_uncollected(session_id)
+        while session_id in self._releases:
+            await self._releases[session_id].wait()
+        self._parked.pop(session_id, None)
+        if session_id not in self._served:
+            return None
+        _, served, timer = self._served.pop(session_id)
+        timer.cancel()
+        return served
+
+    def _release_uncollected(self, session_id: str) -> None:
+        pull, served, timer = self._served.pop(session_id)
+        timer.cancel()
+        self._supply.pulls.remove(served.consumer)
+        if self._consumers.get(session_id) is served.consumer:  # Otherwise nothing is left to it.
+            self._sessions.detach(served.consumer)
+            with suppress(TaskGroupClosing):
+                pull.tasks.start(self._release_quietly(session_id), name="uncollected pull")
+                self._releases[session_id] = asyncio.Event()
+
+    async def _release_quietly(self, session_id: str) -> None:
+        try:
+            # If the leader ends first, the leases expire.
+            with suppress(NotLeader, ProposalLost, ProposalOutcomeUnknown, RequestRefused):
+                await self.release(session_id)
+        finally:
+            self._releases.pop(session_id).set()
+
+    async def release(self, session_id: str) -> bool:
+        """Ends the session of a detached pull as undelivered. Returns whether it was open."""
+        # No lease has the id 0. This only puts an entry behind the grants that are in flight.
+        await self._settle(pb.SettleRequest(settled=(0, 0, 0)))
+        number = self._queue.session_numbers.get(session_id)
+        if number is not None:
+            await self._settle(undelivered(self._queue.leases_of[number]))
+            await self._sessions.closings.close(session_id)
+        return number is not None
+
+    def end(self) -> None:
+        self._parked.clear()
+        while self._served:
+            self._served.popitem()[1][2].cancel()
+
+
+def undelivered(lease_ids: Collection[int]) -> pb.SettleRequest:
+    """Releases leases that the caller will not see, without counting their delivery."""
+    returned = [number for lease_id in lease_ids for number in (lease_id, 0, 0, 0, 0)]
+    return pb.SettleRequest(returned=returned, undelivered=range(len(lease_ids)))
+
+
+def _differ(one: pb.PullPartitionRequest, other: pb.PullPartitionRequest) -> bool:
+    has_same_limits = (one.records_max, one.bytes_max) == (other.records_max, other.bytes_max)
+    return not has_same_limits or one.consumer != other.consumer
