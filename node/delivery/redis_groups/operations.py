@@ -14,6 +14,7 @@ from node.base.work.runners import WorkPace
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.redis_groups.ahead import count_expected
 from node.delivery.redis_groups.early_read import EarlyRead
 from node.delivery.redis_groups.forcing import drop_uncovered
 from node.delivery.redis_groups.proposer import StepProposer
@@ -142,12 +143,16 @@ class RedisGroupLeader:
             if not self._needs_step(leader, request):
                 await local.group.read_index()
             return pb.GroupWaitResponse(should_read=self._needs_step(leader, request))
-        should_read = await leader.supply.wait_for_records(
-            WAIT_S,
-            partial(count_readable, leader, _min_idle_ms(request)),
-            since_ms=request.since_ms,
-            records=request.count,
-        )
+        local.adding_listeners.append(leader.supply.review_soon)
+        try:
+            should_read = await leader.supply.wait_for_records(
+                WAIT_S,
+                partial(count_expected, local, leader, _min_idle_ms(request)),
+                since_ms=request.since_ms,
+                records=request.count,
+            )
+        finally:
+            local.adding_listeners.remove(leader.supply.review_soon)
         return pb.GroupWaitResponse(should_read=should_read)
 
     def _needs_step(self, leader: QueueLeader, request: pb.GroupWaitRequest) -> bool:

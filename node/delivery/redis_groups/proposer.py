@@ -17,6 +17,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.redis_groups.ahead import add_entries_ahead
 from node.delivery.redis_groups.window import add_stream_facts, needs_scheduler, plan_window
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
@@ -109,6 +110,7 @@ class StepProposer:
             plan_window(
                 leader, sum(step.count for step in reads), change.window, self._router.catalog
             )
+            add_entries_ahead(local, leader, change.window)
             add_stream_facts(leader, change.stream)
         if any(step.mode == _Step.MODE_ACKED for step in steps):
             add_needed_offset(self._router, local, change)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from cluster import features
 from cluster.api import Throttled
@@ -45,7 +46,7 @@ from node.partition.redis_streams.ids import (
 from node.store.metadata.partition_router import LeaderNotReady, topic_deleted
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
-from node.store.replica.local import LocalReplica
+from node.store.replica.local import LocalReplica, ProposedEntries
 from node.store.replica.store import PartitionStore
 from node.v1 import entries_pb2 as pb
 
@@ -171,7 +172,8 @@ class RedisStreamLeader:
             append.producer = ProducerSequence(ref.producer_id, 1, request.batch_number, rules)
         if not self._node.gate(local, append):
             raise LeaderNotReady("the length of the queue is not known yet")
-        reply = await _propose(local, append, store.leader_term)
+        with _announcing(local, request.change.writer, append):
+            reply = await _propose(local, append, store.leader_term)
         result, counters = pb.EntryResult.FromString(reply.result), self._node.counters
         if not reply.is_repeat:
             count = append.record_count
@@ -181,6 +183,21 @@ class RedisStreamLeader:
             counters.produce_records += stored
             counters.produce_bytes += size * stored // count
         return result
+
+
+@contextmanager
+def _announcing(local: LocalReplica, writer: int, append: Append) -> Iterator[None]:
+    """Shows the next proposal to consumer groups, whose reads can then follow it at once."""
+    if local.adding is not None or append.transaction is not None:
+        yield
+        return
+    local.adding = ProposedEntries(local.group.last_index + 1, writer, append)
+    try:
+        for listener in local.adding_listeners:
+            listener()
+        yield
+    finally:
+        local.adding = None
 
 
 async def _propose(

@@ -5,7 +5,7 @@ Both are unknown, which is None here, where deletions make the position of an id
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from node.partition.redis_groups.ids import id_of
@@ -25,6 +25,10 @@ class StreamCounts(NamedTuple):
     def of(cls, facts: pb.StreamFacts) -> StreamCounts:
         ids = map(id_of, (facts.first_id, facts.last_id, facts.max_deleted_id))
         return cls(facts.length, facts.entries_added, *ids)
+
+    def after_adding(self, ids: Sequence[int]) -> StreamCounts:
+        length, added = self.length + len(ids), self.entries_added + len(ids)
+        return StreamCounts(length, added, self.first_id or ids[0], ids[-1], self.max_deleted_id)
 
     def read_after(
         self, read: int | None, last_id: int, delivered: Iterable[int], count: int

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import islice
 
+from cluster import features
 from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.queues.rows import within
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending
 from node.partition.redis_groups.context import StepContext, delivered_again
 from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_groups.group import PENDING_MAX, idle_stamp_max
-from node.partition.redis_groups.ids import add_entry, id_of
+from node.partition.redis_groups.ids import add_entry, add_ids, id_of
+from node.partition.redis_streams.ids import unpack_runs
 from node.v1 import pending_pb2 as pb
+from node.v1.entries_pb2 import EntryResult
 
 _SPAN_OFFSETS_MAX = 16_384  # of one move of the cursor, which bounds the size of its bitmap
 
@@ -26,10 +29,29 @@ class NewEntries:
         window = self._window = change.window
         self._context = context
         self._stream = StreamCounts.of(change.stream)
+        if window.HasField("ahead") and context.machine.machine_version >= features.GRANT_TERMS:
+            self._add_entries_ahead(window.ahead)
         self._offsets = window.fresh.offsets[:]
         self._ms, self._seq = window.fresh.ms[:], window.fresh.seq[:]
         self._waiting_done = 0
         self._is_shared = False  # An earlier read has taken from the window.
+
+    def _add_entries_ahead(self, ahead: pb.EntriesAhead) -> None:
+        """Fills the window with the entries of an XADD. If other records may be among or before
+        them, it stays empty and incomplete, so that the leader plans the reads again."""
+        machine, window = self._context.machine, self._window
+        latest = machine.entries.writers.get(ahead.writer)
+        ids: Sequence[int] = ()
+        if latest is not None and latest.entry_index == ahead.entry_index:
+            ids = unpack_runs(EntryResult.FromString(latest.result).id_runs)
+        end = ahead.first_offset + len(ids)
+        is_exact = bool(ids) and end == machine.entries.added_end <= machine.stable_offset
+        if not is_exact or ids[0] <= (self._context.group.last_id or 0):
+            window.is_complete = False
+            return
+        window.fresh.offsets.extend(range(ahead.first_offset, end))
+        add_ids(window.fresh, ids)
+        self._stream = self._stream.after_adding(ids)
 
     def read(self, step: pb.GroupStep, result: pb.StepResult) -> None:
         context, window = self._context, self._window

@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import CorruptEntry, CorruptRow, Engine, StorageError, WriteBatch
+from node.partition.commands import Append
 from node.store.replica.named_readers import NamedReaders
 from node.store.replica.store import PartitionStore
 from node.store.storage import keys
@@ -39,6 +40,15 @@ logger = logging.getLogger(__name__)
 REPLICA_IDENTITY = struct.Struct("<Q?")  # replica id, whether it was deleted
 _GROUPS_PER_YIELD = 256
 _POLLED_S = 300.0  # A queue counts as polled for this long after a pull.
+
+
+@dataclass(frozen=True, slots=True)
+class ProposedEntries:
+    """Describes the XADD of `writer` in the log entry at `index`."""
+
+    index: int
+    writer: int
+    append: Append
 
 
 @dataclass(slots=True)
@@ -55,6 +65,8 @@ class LocalReplica:
     moved_index: int = 0
     letters_held_until: float = 0.0  # loop time; until then a backup keeps dead letters out
     named_readers: NamedReaders = field(default_factory=NamedReaders)
+    adding: ProposedEntries | None = None  # the oldest XADD in flight, outside transactions
+    adding_listeners: list[Callable[[], None]] = field(default_factory=list)  # may only wake tasks
     _pulled_at: dict[str, float] = field(default_factory=dict)  # loop time, by subscription id
 
     @property

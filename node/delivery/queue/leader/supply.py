@@ -101,10 +101,10 @@ class SupplyReporter(LeaderPart):
         woken = asyncio.get_running_loop().create_future()
         wait = _Wait(since_ms, records, count_records, woken)
         if not self._waits:
-            self._store.listeners.append(self._review_soon)
+            self._store.listeners.append(self.review_soon)
             self._wake()
         insort(self._waits, wait, key=lambda one: one.since_ms)
-        self.watch(self._review_soon)
+        self.watch(self.review_soon)
         try:
             async with asyncio.timeout(timeout_s):
                 await woken
@@ -114,10 +114,10 @@ class SupplyReporter(LeaderPart):
         finally:
             self._waits.remove(wait)
             if not self._waits:
-                self._store.listeners.remove(self._review_soon)
-                self.watchers.pop(self._review_soon, None)
+                self._store.listeners.remove(self.review_soon)
+                self.watchers.pop(self.review_soon, None)
 
-    def _review_soon(self, _report: object = None) -> None:
+    def review_soon(self, _report: object = None) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if not self._is_review_due:
@@ -140,7 +140,7 @@ class SupplyReporter(LeaderPart):
                 again_s = min(again_s, change_s, self._claimed_until - now if claimed else inf)
         self._claimed_up_to = delivered + claimed
         if again_s < inf:
-            self._timer = loop.call_later(max(0.001, again_s), self._review_soon)
+            self._timer = loop.call_later(max(0.001, again_s), self.review_soon)
 
     def update(self, supply: Supply, suspects: int) -> None:
         """Takes the supply and the ready suspects that are left after the grants of a turn."""
