@@ -145,7 +145,8 @@ class ConsumerTable:
             for one in self.opening:
                 if one.session.session_id in sessions.numbers:
                     continue
-                if not one.session.session_timeout_ms and one.detached is None:
+                # A run of one key must wait until this turn has classified the newest records.
+                if not (one.session.session_timeout_ms or one.session.key_runs or one.detached):
                     pulls.append((one, one.phase))
                     one.number, one.phase = number, SERVED
                     self.selector.update(one)
