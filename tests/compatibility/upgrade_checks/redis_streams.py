@@ -52,3 +52,4 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     await wake_readers()
     yield
     assert await work(3) == [2]
+    await wake_readers()
