@@ -101,9 +101,10 @@ class QueueSessions(LeaderPart):
         return is_admitted
 
     def confirm_presence(self, session_id: str, confirm: Callable[[], None]) -> None:
-        """Confirms exclusive use only once a new leader would know of it, and all else at once."""
+        """Confirms a consumer that keeps others out only once a new leader would know of it."""
+        is_exclusive = session_id == self._consumers.census.exclusive_session_id
         is_recorded = self._store.machine.machine_version >= features.DECLARED_QUEUES
-        if is_recorded and session_id == self._consumers.census.exclusive_session_id:
+        if is_recorded and (is_exclusive or self._settings().single_active_consumer):
             self._consumers.census.when_recorded(session_id, confirm)
         else:
             confirm()
