@@ -87,7 +87,7 @@ SALVAGED_REPLICAS: Final = 16  # Replacing a replica on its node; skipping forgo
 
 POLICIES: Final = 17  # The catalog holds policies, which all leaders apply.
 DELAYED_TOPICS: Final = 17  # A delayed message of a JMS topic waits as a record.
-GRANT_TERMS: Final = 17  # A lease from the cursor can have a priority and an expiry.
+GRANT_TERMS: Final = 17  # Leases with a priority or an expiry, and reads, can follow an append.
 MANY_QUEUES: Final = 17  # A topic can have more queue subscriptions.
 CROWDED_PRODUCERS: Final = 17  # A full table forgets the producers that have been idle longest.
 KEY_EXPIRY: Final = 17  # A Redis stream can have a deadline.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.names import SEPARATOR, escape, unescape
 from node.store.metadata.topics.tables import TopicTables
 
@@ -17,13 +17,14 @@ def subscription_name(topic: Topic, row: Subscription) -> str:
 def named_subscription(
     catalog: TopicTables, namespace: str, name: str
 ) -> tuple[Topic, Subscription] | None:
-    """Returns the existing subscription that the name stands for. Raises BAD_NAME."""
+    """Returns the existing queue subscription that the name stands for. Raises BAD_NAME."""
     first, _, last = name.rpartition(SEPARATOR)
     if not (first and last):
         return None
     for short in (escape(first), first):
         if (topic := catalog.topic_by_name(f"{namespace}/{short}")) is not None:
             for one in (escape(last), last):
-                if (row := catalog.subscription_by_name(topic.number, one)) is not None:
+                row = catalog.subscription_by_name(topic.number, one)
+                if row is not None and row.kind is SubscriptionKind.QUEUE:
                     return topic, row
     return None

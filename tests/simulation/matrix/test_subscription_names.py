@@ -1,9 +1,7 @@
 """Tests the name TOPIC::SUBSCRIPTION, which turns any queue subscription into a named queue."""
 
-import pytest
 
 from node.api.context import RequestContext
-from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest
 from tests.simulation.api.secured import TOPIC, secured
@@ -43,8 +41,8 @@ def test_other_names_with_two_colons_are_ordinary_queues():
             topic="jobs", name="log", config={"kind": admin.SUBSCRIPTION_KIND_STREAM}
         )
         await clients.api.admin.create_subscription(request, RequestContext())
-        with pytest.raises(RequestRefused, match="is a stream, not a queue"):
-            await creators.declared(clients, "jobs::log")
+        await creators.declared(clients, "jobs::log")
+        assert (await clients.api.queues.find("jobs::log", RequestContext())).owns_topic
 
     simulate(scenario)
 
