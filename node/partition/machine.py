@@ -145,6 +145,9 @@ class PartitionMachine(Partition):
         if state.entries.writers and not self.entries.is_active:
             text = f"entry ids need machine version {features.REDIS_STREAMS}"
             return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text)
+        if state.entries.expiry.earliest_ms and self.machine_version < features.KEY_EXPIRY:
+            text = f"the expiry of a key needs machine version {features.KEY_EXPIRY}"
+            return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text)
         if state.entries.is_active and self.entries.is_active:
             self.entries, self.idempotence = state.entries, state.idempotence
         transaction_steps.abort_transactions(state)

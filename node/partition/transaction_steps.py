@@ -45,6 +45,8 @@ def end_transaction(
     if ended is None:
         return c.TransactionEnded(transactions.outcome(ref))
     machine.stable_offset = transactions.stable_offset(machine.next_offset)
+    if (expiry := machine.entries.expiry).undecided:
+        expiry.end_transaction((ref.producer_id, ref.number), is_committed=is_committed)
     if ended.records:
         end_entries(machine, ended, is_committed=is_committed)
         if not is_committed:

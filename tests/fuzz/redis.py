@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import nullcontext
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from random import Random
@@ -92,8 +93,10 @@ class _NoStreams:
     def known_topics(self, *_: object) -> list[object]:
         return []
 
-    ensure_version = catch_up = topics = _nothing
-    catalog_change = asyncio.Event
+    def watching(self, _names: object) -> nullcontext[asyncio.Event]:
+        return nullcontext(asyncio.Event())
+
+    ensure_expiry = ensure_version = catch_up = topics = _nothing
     active_nodes = known_topics
 
 
@@ -111,6 +114,7 @@ def check_connection(data: bytes) -> bool:
             admin=SimpleNamespace(stream_keys=streams, topology=streams),
             stream_entries=streams,
             stream_groups=streams,
+            wall_ms=int,
             work=PacedWork(WorkBudget()),
         )
         node = ServerParts(

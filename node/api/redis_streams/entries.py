@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from cluster import features
 from node.api.access.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
 from node.api.access.reply_topics import may_name_reply
 from node.api.access.rules import PRODUCE, READ_TOPIC, AccessRule
@@ -16,6 +18,7 @@ from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
+from node.api.redis_streams.arrivals import TopicArrivals
 from node.api.redis_streams.keys import key_of_stream
 from node.api.redis_streams.removal import authorize_removal, remove
 from node.api.transactions.calls import TransactionApi
@@ -34,6 +37,8 @@ from node.log.redis_streams.service import Outcomes as Outcomes
 from node.log.redis_streams.service import RedisStreamService, Reporter
 from node.messaging.transactions.work import PlannedBatch
 from node.partition.commands import TransactionRef
+from node.partition.redis_streams.expiry import EXPIRED as EXPIRED
+from node.partition.redis_streams.expiry import Condition as Condition
 from node.partition.redis_streams.idempotence import DIGEST_BYTES as DIGEST_BYTES
 from node.partition.redis_streams.ids import BLOCK_OFFSETS as BLOCK_OFFSETS
 from node.partition.redis_streams.ids import ID_MAX as ID_MAX
@@ -56,6 +61,7 @@ from quorumq.v1.records_pb2 import Record
 T = TypeVar("T")
 
 _DESCRIBE = AccessRule(Action.DESCRIBE)
+_DELETE = AccessRule(Action.DELETE)
 _QUALIFY = AccessRule(None)
 _CONFIGURE = (AccessRule(Action.PRODUCE), READ_TOPIC)
 _CHECKS_PER_TURN = 500
@@ -91,6 +97,10 @@ class EntryWriter:
         self._catalog_version = admission.catalog.version
         self._now = asyncio.get_running_loop().time
         self._valid_until = self._now() + REVIEW_EVERY_S
+
+    @property
+    def is_deleted(self) -> bool:
+        return self._catalog.topic(self.topic.number) is None
 
     def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
         """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
@@ -147,6 +157,14 @@ class AdmittedEntries(NamedTuple):
     entries: Sequence[NewEntry]
 
 
+class AdmittedExpiry(NamedTuple):
+    """Changes the deadline of a topic. `outcomes` receives for each rule whether it has held."""
+
+    topic: Topic
+    rules: Sequence[pb.ExpiryRule]
+    outcomes: list[int]
+
+
 class StreamEntriesApi:
     """Names a stream by its topic and partition. All methods raise RequestRefused."""
 
@@ -161,8 +179,7 @@ class StreamEntriesApi:
         self._router = router
         self._admission = admission
         self._usage = usage
-        self._catalog_changed: asyncio.Event | None = None
-        router.watch_catalog(self._wake_waiters)
+        self.watching = TopicArrivals(router).watching
 
     async def open_writer(
         self,
@@ -210,18 +227,18 @@ class StreamEntriesApi:
         acks: Sequence[AckRequest],
         transactions: TransactionApi,
         context: RequestContext,
+        expiries: Sequence[AdmittedExpiry] = (),
     ) -> list[list[IdOrFailure]]:
-        """Adds the entries that each writer has admitted, and settles records, all or nothing.
-        Entries with unusable ids are left out. Returns the outcomes for each writer."""
+        """Adds the entries that each writer has admitted, settles records and changes deadlines,
+        all or nothing. Entries with unusable ids are left out. Returns each writer's outcomes."""
         with AS_REFUSALS:
             for writer, entries in additions:
                 writer.count(len(entries), sum(len(entry.record) for entry in entries))
-            if len(additions) == 1 and not acks:
-                writer, entries = additions[0]
-                if len(batch := next(_batches(writer, entries))) == len(entries):
-                    request, deadline = batch.request(), Deadline.of(context)
-                    result = await self._service.change(writer.group_id, request, deadline)
-                    return [list(added_of(result))]
+            if not acks and (only := _as_one_change(additions, expiries)) is not None:
+                result = await self._service.change(*only, Deadline.of(context))
+                for expiry in expiries:
+                    expiry.outcomes[:] = result.expiry_outcomes
+                return [list(added_of(result)) for _ in additions]
             outcomes: list[list[IdOrFailure]] = [[] for _ in additions]
             planned: list[PlannedBatch] = []
             for (writer, entries), added in zip(additions, outcomes, strict=True):
@@ -229,6 +246,7 @@ class StreamEntriesApi:
                     if len(planned) > 1:
                         await asyncio.sleep(0)
                     planned.append(self._planned(writer, batch, added))
+            planned += map(self._planned_expiry, expiries)
             await transactions.commit_planned(planned, acks, context)
             for (writer, entries), added in zip(additions, outcomes, strict=True):
                 await self._trim_committed(writer, entries, added, context)
@@ -238,6 +256,12 @@ class StreamEntriesApi:
         self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
     ) -> pb.EntryResult:
         """Makes any change other than an addition."""
+        ask = partial(self._change, topic, partition, change, context)
+        return await self._in_current(topic, ask)
+
+    async def _change(
+        self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
+    ) -> pb.EntryResult:
         request, deadline = pb.ChangeEntriesRequest(change=change), Deadline.of(context)
         if change.WhichOneof("kind") in ("configure", "remember"):
             with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
@@ -260,6 +284,13 @@ class StreamEntriesApi:
         self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext
     ) -> pb.EntryPage:
         """Returns one page. It has every entry that was acknowledged before the call."""
+        return await self._in_current(
+            topic, partial(self._read, topic, partition, request, context)
+        )
+
+    async def _read(
+        self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext
+    ) -> pb.EntryPage:
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
             found, group_id = await self._find(ticket, topic, partition, (READ_TOPIC,))
             quotas = self._admission.quotas
@@ -277,6 +308,12 @@ class StreamEntriesApi:
         self, topic: str, partition: int, context: RequestContext, *, entries_max: int = 0
     ) -> pb.EntriesDescription:
         """Returns only the length and the ids, unless entries are asked for."""
+        ask = partial(self._describe, topic, partition, context, entries_max)
+        return await self._in_current(topic, ask)
+
+    async def _describe(
+        self, topic: str, partition: int, context: RequestContext, entries_max: int
+    ) -> pb.EntriesDescription:
         with AS_REFUSALS, await self._admission.admit("ListOffsets", context) as ticket:
             rule = READ_TOPIC if entries_max else _DESCRIBE
             _, group_id = await self._find(ticket, topic, partition, (rule,))
@@ -289,15 +326,37 @@ class StreamEntriesApi:
                 self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
             return described
 
-    def catalog_change(self) -> asyncio.Event:
-        """Returns an event that is set by the next change, which may have created a stream."""
-        self._catalog_changed = self._catalog_changed or asyncio.Event()
-        return self._catalog_changed
+    async def ensure_expiry(self) -> None:
+        await self._router.ensure_cluster_version(features.KEY_EXPIRY)
 
-    def _wake_waiters(self) -> None:
-        changed, self._catalog_changed = self._catalog_changed, None
-        if changed is not None:
-            changed.set()
+    async def find_expirable(self, topic: str, partition: int, context: RequestContext) -> Topic:
+        """Returns a topic if the caller has the right to change its deadline."""
+        with AS_REFUSALS, await self._admission.admit("DeleteTopic", context) as ticket:
+            return (await self._find(ticket, topic, partition, (_DELETE,)))[0]
+
+    async def deadline(self, topic: Topic, context: RequestContext) -> pb.StreamDeadline:
+        """Takes a topic that the caller was allowed to find, and fails if it has expired."""
+        version = self._router.catalog.counters.machine_version
+        if version < features.KEY_EXPIRY or key_of_stream(topic) is None:
+            return pb.StreamDeadline()
+
+        async def ask() -> pb.StreamDeadline:
+            current = await self._router.topic(topic.name, None, deadline)
+            return await self._service.deadline(current.group_ids[0], deadline)
+
+        deadline = Deadline.of(context)
+        with AS_REFUSALS:
+            return await self._in_current(topic.name, ask)
+
+    async def _in_current(self, name: str, run: Callable[[], Awaitable[T]]) -> T:
+        """Runs again if the stream has expired, because it may already have a successor."""
+        known = self._router.catalog.topic_by_name(name)
+        try:
+            return await run()
+        except RequestRefused as refused:
+            if known is None or refused.reason != "TOPIC_NOT_FOUND":
+                raise
+        return await run()
 
     async def _find(
         self, ticket: Ticket, name: str, partition: int, rules: Sequence[AccessRule]
@@ -335,6 +394,16 @@ class StreamEntriesApi:
             follows_inputs=has_chosen_ids,
         )
 
+    def _planned_expiry(self, expiry: AdmittedExpiry) -> PlannedBatch:
+        async def write(ref: TransactionRef, _: int, deadline: Deadline, commits: bool) -> None:
+            within = pb.ExpiryTransaction(**asdict(ref), commits=commits)
+            change = pb.EntryChange(set_expiry=within, expiry_rules=expiry.rules)
+            request, group_id = pb.ChangeEntriesRequest(change=change), expiry.topic.group_ids[0]
+            result = await self._service.change(group_id, request, deadline)
+            expiry.outcomes[:] = result.expiry_outcomes
+
+        return PlannedBatch(expiry.topic, 0, b"", is_keyed=False, write=write)
+
     async def _trim_committed(
         self,
         writer: EntryWriter,
@@ -349,6 +418,25 @@ class StreamEntriesApi:
             request = pb.ChangeEntriesRequest(change=pb.EntryChange(trim=rules[-1].message()))
             with suppress(RequestRefused):  # The entries are stored, and the next trim makes up.
                 await self._service.change(writer.group_id, request, Deadline.of(context))
+
+
+def _as_one_change(
+    additions: Sequence[AdmittedEntries], expiries: Sequence[AdmittedExpiry]
+) -> tuple[int, pb.ChangeEntriesRequest] | None:
+    """Returns a group and a request that does everything, or None if that takes a transaction."""
+    groups = {one.writer.group_id for one in additions}
+    groups.update(one.topic.group_ids[0] for one in expiries)
+    if len(groups) != 1 or len(additions) > 1 or len(expiries) > 1:
+        return None
+    if not additions:
+        request = pb.ChangeEntriesRequest(change=pb.EntryChange(set_expiry=pb.ExpiryTransaction()))
+    elif len(batch := next(_batches(*additions[0]))) == len(additions[0].entries):
+        request = batch.request()
+    else:
+        return None
+    for expiry in expiries:
+        request.change.expiry_rules.extend(expiry.rules)
+    return groups.pop(), request
 
 
 def _batches(writer: EntryWriter, entries: Iterable[NewEntry]) -> Iterator[EntryBatch]:

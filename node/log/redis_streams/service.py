@@ -15,6 +15,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from google.protobuf.empty_pb2 import Empty
+
 from cluster import features
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
@@ -26,8 +28,10 @@ from node.base.rpc.errors import RequestRefused, refused_of
 from node.log.produce.batch import Budget
 from node.log.produce.service import draining, no_room
 from node.log.redis_streams.batch import EntryBatch, IdOrFailure, NewEntry, added_of, pause_if_large
+from node.log.redis_streams.expiry import StreamExpiry
 from node.log.redis_streams.leader import RedisStreamLeader
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import DeletedInDoubt, PartitionRouter
 from node.v1 import entries_pb2 as pb
 
 T = TypeVar("T")
@@ -90,14 +94,17 @@ class RedisStreamService:
     def __init__(
         self,
         router: PartitionRouter,
+        access: CatalogAccess,
         leader: RedisStreamLeader,
         random: RandomSource,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._random = random
+        expiry = StreamExpiry(router, access, leader.change, tasks)
+        self._deadline = router.offer("entries.deadline", expiry.deadline)
         self._change = router.offer(
-            "entries.change", leader.change, changes=True, edits_request=True
+            "entries.change", expiry.change, changes=True, edits_request=True
         )
         self._read = router.offer("entries.read", leader.read)
         self._describe = router.offer("entries.describe", leader.describe)
@@ -177,6 +184,9 @@ class RedisStreamService:
         await self.ensure_version()
         return await self._router.ask(group_id, self._describe, request, deadline)
 
+    async def deadline(self, group_id: int, deadline: Deadline) -> pb.StreamDeadline:
+        return await self._router.ask(group_id, self._deadline, Empty(), deadline)
+
     async def ensure_version(self) -> None:
         await self._router.ensure_cluster_version(features.REDIS_STREAMS)
 
@@ -204,7 +214,10 @@ class RedisStreamService:
         self._first_writer = self._first_writer or self._random.randrange(1, 1 << 63)
         request.change.writer = self._first_writer + writer
         request.change.number = next(self._numbers)
-        return await self._router.ask(group_id, self._change, request, deadline)
+        try:
+            return await self._router.ask(group_id, self._change, request, deadline)
+        except DeletedInDoubt as refused:  # The change must not be repeated in a successor.
+            raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
 
     async def _store_next(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
         if len(lane[0].callers) > 1:

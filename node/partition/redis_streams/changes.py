@@ -15,6 +15,7 @@ from node.partition.commands import (
     Reason,
     RecordsAppended,
     Reply,
+    TransactionRef,
 )
 from node.partition.offset_bits import bits_at
 from node.partition.partition import Partition
@@ -25,6 +26,7 @@ from node.partition.redis_streams.aborts import (
     note_ids,
     undoes_aborts,
 )
+from node.partition.redis_streams.expiry import DEADLINE_MS_MAX, EXPIRED
 from node.partition.redis_streams.idempotence import DIGEST_BYTES, Remembered
 from node.partition.redis_streams.ids import (
     ID_BYTES,
@@ -42,6 +44,7 @@ from node.partition.redis_streams.ids import (
 from node.partition.redis_streams.removal import delete_entries
 from node.partition.redis_streams.table import LatestChange
 from node.partition.redis_streams.trims import Trimmer
+from node.partition.transaction_steps import end_transaction, join
 from node.partition.transactions import Key
 from node.v1 import entries_pb2 as pb
 
@@ -49,6 +52,7 @@ UNDECIDED = CommandRefused(
     Reason.OPERATION_CONFLICT, "an open transaction has added an entry with this or a higher id"
 )
 _SUPERSEDED = CommandRefused(Reason.OPERATION_CONFLICT, "the writer has made a later change")
+_EXPIRED = CommandRefused(Reason.OPERATION_CONFLICT, "the key has expired")
 _NO_ROOM = CommandRefused(
     Reason.QUOTA,
     "the partition has too many deleted entries among its records; trim it",
@@ -101,12 +105,17 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
     if numbering.repeated_ids:
         machine.idempotence.repeated += len(numbering.repeated_ids)
         result.repeated_ids = b"".join(map(pack_id, numbering.repeated_ids))
+    if change.expiry_rules:
+        result.expiry_outcomes = _apply_rules(machine, change.expiry_rules, None)
     return _finish(machine, change, result), effects
 
 
 def change_entries(machine: Partition, data: bytes) -> Outcome:
     """Applies any change other than an addition."""
     change = pb.EntryChange.FromString(data)
+    if change.expire_ms:
+        machine.entries.expiry.expire(change.expire_ms)
+        return EntriesChanged(b""), ()
     if (repeat := _answer_repeat(machine, change)) is not None:
         return repeat, ()
     result = pb.EntryResult()
@@ -131,16 +140,20 @@ def change_entries(machine: Partition, data: bytes) -> Outcome:
             machine.idempotence.configure(change.configure.duration_s, change.configure.size_max)
         case "remember":
             result.failure = _remember(machine, change.remember)
+        case "set_expiry":
+            if (refused := _set_expiry(machine, change, result)) is not None:
+                return refused, ()
         case kind:
             raise AssertionError(f"no change of entries: {kind}")
     return _finish(machine, change, result), effects
 
 
 def _answer_repeat(machine: Partition, change: pb.EntryChange) -> Reply | None:
+    """Also refuses any new change of a stream that has expired."""
     assert machine.entries.is_active, "a change of entries below machine version 13"
     latest = machine.entries.writers.get(change.writer)
     if latest is None or change.number > latest.number:
-        return None
+        return _EXPIRED if machine.entries.expiry.deadline_ms == EXPIRED else None
     return EntriesChanged(latest.result, True) if change.number == latest.number else _SUPERSEDED
 
 
@@ -204,6 +217,30 @@ def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tu
         elif AddOutcome.STORED in outcomes[trim.first_place : trim.end_place]:
             trimmer.trim(trim, outcomes.count(AddOutcome.STORED, 0, trim.end_place))
     return trimmer.finish()
+
+
+def _set_expiry(
+    machine: Partition, change: pb.EntryChange, result: pb.EntryResult
+) -> CommandRefused | None:
+    within, own = change.set_expiry, None
+    ref = TransactionRef(within.producer_id, within.number, within.started_ms, within.name)
+    if ref.number:
+        if (refused := machine.transactions.check(ref)) is not None:
+            return refused
+        join(machine, ref, machine.applied_index)
+        own = ref.producer_id, ref.number
+    result.expiry_outcomes = _apply_rules(machine, change.expiry_rules, own)
+    if within.commits:
+        end_transaction(machine, ref, True)
+    return None
+
+
+def _apply_rules(machine: Partition, rules: Sequence[pb.ExpiryRule], own: Key | None) -> bytes:
+    outcomes = bytearray()
+    for rule in rules:
+        deadline_ms = min(rule.ms + machine.wall_time_ms * rule.is_relative, DEADLINE_MS_MAX)
+        outcomes.append(machine.entries.expiry.change(deadline_ms, rule.conditions, own))
+    return bytes(outcomes)
 
 
 def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:

@@ -6,6 +6,7 @@ import struct
 from functools import partial
 from typing import NamedTuple
 
+from node.partition.redis_streams.expiry import EXPIRY_NAME, Expiry
 from node.partition.redis_streams.ids import ID_BYTES, pack_id, pack_run, unpack_id
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 from node.partition.time_corrections import TimeCorrections
@@ -45,6 +46,7 @@ class EntryTable:
         self.added_end = 0
         self.writers: dict[int, LatestChange] = {}
         self.undecided: dict[Key, int] = {}
+        self.expiry = Expiry()
         self._decided_id = 0  # It is valid only while `undecided` has rows.
         self._is_undecided_changed = False
         # The ids of the records from before the upgrade keep the corrections of that moment.
@@ -107,6 +109,7 @@ class EntryTable:
         self._stored_head = _EMPTY_HEAD
         self._is_undecided_changed |= bool(self.undecided)
         self._earlier_times.mark_all_changed()
+        self.expiry.mark_all_changed()
         self._changed_writers.update(dict.fromkeys(self.writers))
 
     def freeze(self) -> list[FrozenSegment]:
@@ -127,12 +130,14 @@ class EntryTable:
             change = self.writers.get(writer)
             encode = None if change is None else partial(_encode, change)
             frozen.append((_WRITER_PREFIX + b"%016x" % writer, encode))
-        return frozen
+        return frozen + self.expiry.freeze()
 
     def restore(self, name: bytes, data: bytes) -> None:
         reader = SegmentReader(name, data)
         if name == _TIMES_NAME:
             self._earlier_times.restore(name, data)
+        elif name == EXPIRY_NAME:
+            self.expiry.restore(reader)
         elif name == _HEAD_NAME:
             last, deleted, *numbers = reader.numbers(_HEAD)
             self.last_id, self.max_deleted_id = unpack_id(last), unpack_id(deleted)

@@ -20,7 +20,15 @@ from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis import transactions
 from node.protocols.redis.command import Command, find_command
-from node.protocols.redis.entry_adding import RunReplies, queue_xadd, start_run, start_xadd
+from node.protocols.redis.entry_adding import (
+    RunReplies,
+    add_again,
+    has_missed_stream,
+    must_follow_replies,
+    queue_xadd,
+    start_run,
+    start_xadd,
+)
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Reply
 from node.protocols.redis.parser import CommandParser, ProtocolError, size_of
@@ -65,6 +73,8 @@ class RedisConnection(ClientConnection):
         self._is_exclusive = False  # No other command may start.
         self._running_ids: set[tuple[bytes, int]] = set()
         self._further_adds = 0  # A run of XADDs has one place in `_replies`. These are the rest.
+        # It has the XADDs of each reply, which are repeated if their stream has expired.
+        self._adds: dict[asyncio.Future[Reply], list[list[bytes]]] = {}
         self._has_eof = False
         self.expect_login(LOGIN_S_MAX)
 
@@ -201,8 +211,7 @@ class RedisConnection(ClientConnection):
         ):
             return 0
         count, future = run
-        for _ in range(count):
-            ready.popleft()
+        self._adds[future] = [ready.popleft() for _ in range(count)]
         self.session.last_command = "xadd"
         self._further_adds += count - 1
         self._expect(self._xadd, future)
@@ -252,19 +261,30 @@ class RedisConnection(ClientConnection):
         except Exception as failure:
             future = asyncio.get_running_loop().create_future()
             future.set_result(as_reply(failure))
-        if future is None:
-            self._hold(request)
-            self._start_task(self._xadd, self._queue_xadd(request), is_exclusive=True)
-        else:
+        if future is not None:
             self._expect(self._xadd, future)
+        elif self._replies and must_follow_replies(self.session, request[1]):
+            return False
+        else:
+            self._hold(request)
+            queueing = self._queue_xadd(request, overlaps=bool(self._replies))
+            self._start_task(self._xadd, queueing, is_exclusive=True)
+        self._adds[self._replies[-1]] = [request]
         return True
 
-    async def _queue_xadd(self, request: list[bytes]) -> Reply:
+    async def _add_again(self, requests: list[list[bytes]]) -> Reply:
+        try:
+            return await add_again(self.session, requests)
+        except Exception as failure:
+            error = as_reply(failure)
+            return RunReplies([error] * len(requests)) if len(requests) > 1 else error
+
+    async def _queue_xadd(self, request: list[bytes], *, overlaps: bool) -> Reply:
         try:
             await self.session.prepare(request[1:2])
             if size_of(request) > LARGE_INPUT_BYTES:
                 await self.session.await_room()
-            future = await queue_xadd(self.session, request[1:])
+            future = await queue_xadd(self.session, request[1:], overlaps=overlaps)
         except Exception as failure:
             return as_reply(failure)
         finally:
@@ -330,6 +350,7 @@ class RedisConnection(ClientConnection):
             if isinstance(future, asyncio.Task):
                 future.cancel()
         self._replies.clear()
+        self._adds.clear()
         self._further_adds = 0
         self.session.is_blocked = False
 
@@ -357,8 +378,11 @@ class RedisConnection(ClientConnection):
         assert self._running is not None
         label = self._running.label
         while replies and replies[0].done():
-            if (future := replies.popleft()).cancelled():
+            adds = self._adds.pop(future := replies.popleft(), None)
+            if future.cancelled():
                 self._cancel_running()
+            elif adds and has_missed_stream(future.result()) and not self.server.is_stopping:
+                replies.appendleft(self.server.tasks.start(self._add_again(adds), name="command"))
             elif type(reply := future.result()) is RunReplies:
                 finished += reply
                 self._further_adds -= len(reply) - 1

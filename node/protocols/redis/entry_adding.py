@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
 
 from node.api.redis_streams.entries import (
     SEQUENCE_MAX,
     AddOutcome,
     AdmittedEntries,
+    AdmittedExpiry,
     IdOrFailure,
     NewEntry,
     Outcomes,
@@ -24,6 +25,7 @@ from node.protocols.redis.handlers import (
     CommandError,
     Reply,
     Session,
+    is_missing,
     unless_missing,
 )
 from quorumq.v1.messaging_pb2 import AckRequest
@@ -76,8 +78,17 @@ def start_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]
     return writer.offer(completed(parse_xadd(args).completed(writer.record_bytes_max)), _only_reply)
 
 
-async def queue_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[Reply]:
-    """Does the same for any XADD. No later command of the connection may start meanwhile."""
+def must_follow_replies(session: Session, key: bytes) -> bool:
+    """Returns whether `queue_xadd` has to wait for earlier XADDs, which may need `add_again`."""
+    writer = session.writers.get(key)
+    return len(session.writers) >= _WRITERS_MAX or (writer is not None and writer.is_deleted)
+
+
+async def queue_xadd(
+    session: Session, args: Sequence[bytes], *, overlaps: bool = False
+) -> asyncio.Future[Reply]:
+    """Queues any XADD. No later command of the connection may start meanwhile. It `overlaps` if
+    earlier XADDs are unanswered."""
     key, wanted = args[0], parse_xadd(args)
     if len(session.writers) >= _WRITERS_MAX:
         session.writers.clear()
@@ -85,8 +96,27 @@ async def queue_xadd(session: Session, args: Sequence[bytes]) -> asyncio.Future[
         missing: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         missing.set_result(None)
         return missing
+    if overlaps and session.writers.get(key, opened.writer).group_id != opened.writer.group_id:
+        raise RequestRefused("TOPIC_NOT_FOUND", "earlier entries must reach the new stream first")
     session.writers[key] = opened.writer
     return opened.writer.queue(opened.entries[0], _only_reply)
+
+
+def has_missed_stream(reply: Reply) -> bool:
+    """Returns whether an XADD, or a run of them, had no effect because its stream was deleted."""
+    first = reply[0] if type(reply) is RunReplies else reply
+    return isinstance(first, RequestRefused) and is_missing(first)
+
+
+async def add_again(session: Session, requests: Sequence[list[bytes]]) -> Reply:
+    """Adds such entries to the successor of their stream. Raises what `queue_xadd` does."""
+    wanted = await session.api.work.run(mapped(lambda one: parse_xadd(one[1:]), requests, 5))
+    opened = await _open(session, requests[0][1], wanted, creates=wanted[0].creates)
+    if opened is None:
+        return None
+    futures = [opened.writer.queue(entry, _only_reply) for entry in opened.entries]
+    replies = [await future for future in futures]
+    return RunReplies(replies) if len(replies) > 1 else replies[0]
 
 
 async def xadd(session: Session, args: Sequence[bytes]) -> Reply:
@@ -94,9 +124,12 @@ async def xadd(session: Session, args: Sequence[bytes]) -> Reply:
 
 
 async def add_atomically(
-    session: Session, commands: Sequence[Sequence[bytes]], acks: Sequence[AckRequest] = ()
+    session: Session,
+    commands: Sequence[Sequence[bytes]],
+    acks: Sequence[AckRequest] = (),
+    admit_expiries: Callable[[], Awaitable[Sequence[AdmittedExpiry]]] | None = None,
 ) -> list[Reply]:
-    """Runs XADDs and acknowledgements as one change, and returns the reply to each XADD.
+    """Runs XADDs, acknowledgements and expiries as one change, and returns the XADDs' replies.
 
     As in Redis, one with bad arguments or a low id fails alone. Raises RequestRefused.
     """
@@ -129,9 +162,12 @@ async def add_atomically(
             added_places += places
         if len(by_key) > _KEYS_PER_TURN:
             await asyncio.sleep(0)
-    if additions or acks:
+    expiries = () if admit_expiries is None else await admit_expiries()
+    if additions or acks or expiries:
         api, context = session.api, session.new_context()
-        added = await api.stream_entries.add_atomically(additions, acks, api.transactions, context)
+        added = await api.stream_entries.add_atomically(
+            additions, acks, api.transactions, context, expiries
+        )
         outcomes = await work.run(mapped(_reply, chain.from_iterable(added), ID_US))
         for place, outcome in zip(added_places, outcomes, strict=True):
             replies[place] = outcome

@@ -175,15 +175,15 @@ async def _await_any(session: Session, streams: Sequence[_Followed], count: int)
 async def _await_page(session: Session, stream: _Followed, count: int) -> None:
     """Outlasts elections, and the deletion and the creation of the stream."""
     request = stream.request(count)
-    request.wait_ms = _WAIT_MS
+    request.wait_ms, names = _WAIT_MS, session.possible_topics(stream.key)
     while not stream.has_entries:
-        changed = session.api.stream_entries.catalog_change()
-        try:
-            stream.page = await read_page(session, stream.key, request)
-        except RequestRefused as refused:
-            if refused.reason != "NO_LEADER":
-                raise
-            await asyncio.sleep(RETRY_S)
-            continue
-        if stream.page is None:
-            await changed.wait()
+        with session.api.stream_entries.watching(names) as changed:
+            try:
+                stream.page = await read_page(session, stream.key, request)
+            except RequestRefused as refused:
+                if refused.reason != "NO_LEADER":
+                    raise
+                await asyncio.sleep(RETRY_S)
+                continue
+            if stream.page is None:
+                await changed.wait()

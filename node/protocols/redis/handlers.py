@@ -73,6 +73,9 @@ class Session(ReplyRoom, Protocol):
     def stream(self, key: bytes) -> tuple[str, int]:
         """Returns the topic and the partition that a key names, whether or not they exist."""
 
+    def possible_topics(self, key: bytes) -> list[str]:
+        """Returns the full names of the topics whose changes can make a missing key appear."""
+
     async def create_stream(self, key: bytes) -> None:
         """Creates an empty stream that keeps its entries, unless the key exists."""
 

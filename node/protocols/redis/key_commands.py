@@ -5,19 +5,31 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import compress
 
 from node.api.redis_streams.keys import Topic, key_of_stream
+from node.base.rpc.errors import ignoring
 from node.base.rpc.fan_out import ask_each
 from node.base.work.steps import Steps, mapped, slices
 from node.protocols.redis.command import ALL_KEYS, Command
-from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
+from node.protocols.redis.handlers import (
+    OK,
+    SYNTAX,
+    CommandError,
+    Reply,
+    parse_integer,
+    unless_missing,
+)
 from node.protocols.redis.names import NAME_US, key_of
 from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
+from node.v1.entries_pb2 import StreamDeadline
 
 _SCANNED_TOPICS_MIN = 1_000  # Each call lists the catalog, so small steps would only cost more.
 _PARALLEL_DELETIONS = 16
+_DEADLINE_WAIT_S = 3.0
 _CURSOR = re.compile(rb"[0-9]{1,20}")
 
 
@@ -34,7 +46,7 @@ async def _topics(session: ClientSession) -> list[Topic]:
     return await session.keys.topics([session.namespace], session.new_context())
 
 
-async def _find(session: ClientSession, keys: Sequence[bytes]) -> list[Topic | None]:
+async def find_topics(session: ClientSession, keys: Sequence[bytes]) -> list[Topic | None]:
     """Returns the topic of each key, which may name a partition or a whole topic."""
     context = session.new_context()
     await session.keys.catch_up(context)
@@ -48,37 +60,54 @@ async def _find(session: ClientSession, keys: Sequence[bytes]) -> list[Topic | N
     return await session.keys.find(names, context)
 
 
+async def deadline_of(session: ClientSession, topic: Topic) -> StreamDeadline | None:
+    """Returns None if the topic has expired."""
+    return await unless_missing(session.api.stream_entries.deadline(topic, session.new_context()))
+
+
+async def _unexpired(session: ClientSession, topics: Iterable[Topic | None]) -> set[str]:
+    """Returns their names. A stream without a leader counts, so that it can be deleted."""
+
+    async def remains(topic: Topic) -> bool:
+        with suppress(TimeoutError), ignoring("NO_LEADER"):
+            async with asyncio.timeout(_DEADLINE_WAIT_S):
+                return await deadline_of(session, topic) is not None
+        return True
+
+    by_name = {topic.name: topic for topic in topics if topic is not None}
+    answers = await ask_each(list(by_name.values()), remains)
+    return set(compress(by_name, answers))
+
+
 async def _exists(session: ClientSession, args: Sequence[bytes]) -> int:
-    return sum(topic is not None for topic in await _find(session, args))
+    topics = await find_topics(session, args)
+    names = await _unexpired(session, topics)
+    return sum(topic is not None and topic.name in names for topic in topics)
 
 
 async def _type(session: ClientSession, args: Sequence[bytes]) -> Reply:
     return status("stream" if await _exists(session, args) else "none")
 
 
-async def _ttl(session: ClientSession, args: Sequence[bytes]) -> Reply:
-    return -1 if await _exists(session, args) else -2
-
-
-async def _persist(_session: ClientSession, _args: Sequence[bytes]) -> Reply:
-    return 0  # No key has a time to live that could be removed.
+def check_deletable(session: ClientSession, key: bytes, topic: Topic) -> None:
+    if key_of_stream(topic) is None:
+        raise CommandError(
+            f"ERR '{quoted(key)}' was not created through Redis;"
+            " delete it with 'quorumq topic delete'"
+        )
+    if topic.name != session.topic_name(key):
+        raise CommandError(f"ERR '{quoted(key)}' is one partition, and cannot be deleted alone")
 
 
 async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
     topics = {}
-    for key, topic in zip(args, await _find(session, args), strict=True):
-        if topic is None:
-            continue
-        if key_of_stream(topic) is None:
-            raise CommandError(
-                f"ERR '{quoted(key)}' was not created through Redis;"
-                " delete it with 'quorumq topic delete'"
-            )
-        if topic.name != session.topic_name(key):
-            raise CommandError(f"ERR '{quoted(key)}' is one partition, and cannot be deleted alone")
-        topics[topic.name] = topic
-        await asyncio.sleep(0)
-    return await _delete(session, topics.values())
+    for key, topic in zip(args, await find_topics(session, args), strict=True):
+        if topic is not None:
+            check_deletable(session, key, topic)
+            topics[topic.name] = topic
+            await asyncio.sleep(0)
+    names = await _unexpired(session, topics.values())
+    return await _delete(session, [topic for name, topic in topics.items() if name in names])
 
 
 async def _delete(session: ClientSession, topics: Iterable[Topic]) -> int:
@@ -158,11 +187,6 @@ COMMANDS = (
     Command("exists", -2, _exists, "readonly fast", ALL_KEYS),
     Command("touch", -2, _exists, "readonly fast", ALL_KEYS),
     Command("type", 2, _type, "readonly fast", _ONE_KEY),
-    *(
-        Command(name, 2, _ttl, "readonly fast", _ONE_KEY)
-        for name in ("ttl", "pttl", "expiretime", "pexpiretime")
-    ),
-    Command("persist", 2, _persist, "write fast", _ONE_KEY),
     Command("del", -2, _del, "write", ALL_KEYS),
     Command("unlink", -2, _del, "write fast", ALL_KEYS),
     Command("flushdb", -1, _flushdb, "write"),

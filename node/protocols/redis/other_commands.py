@@ -37,8 +37,6 @@ _REASONS = {
     "quorumq has no Pub/Sub; use XADD and XREAD": """psubscribe publish pubsub punsubscribe spublish
         ssubscribe subscribe sunsubscribe unsubscribe""",
     "quorumq runs no scripts": "eval eval_ro evalsha evalsha_ro fcall fcall_ro function script",
-    "streams do not expire; use XTRIM, or the retention of the topic": """expire expireat pexpire
-        pexpireat""",
     "a stream cannot be renamed, copied or moved": """copy dump migrate move rename renamenx restore
         swapdb""",
     "any node serves any stream, so connect without Sentinel": "sentinel",

@@ -175,6 +175,10 @@ class ClientSession:
             return None
         return name, partition
 
+    def possible_topics(self, key: bytes) -> list[str]:
+        match = _PARTITION_KEY.fullmatch(key)
+        return [self.topic_name(one) for one in ([key, match[1]] if match else [key])]
+
     async def create_stream(self, key: bytes) -> None:
         name = self.topic_name(key)
         if self.stream(key)[0] == name:

@@ -14,6 +14,7 @@ from node.protocols.redis import (
     group_reading,
     group_settling,
     key_commands,
+    key_expiry,
     server_commands,
     transactions,
 )
@@ -62,6 +63,7 @@ COMMANDS = {
     for command in (
         *_STREAM_COMMANDS,
         *key_commands.COMMANDS,
+        *key_expiry.COMMANDS,
         *transactions.COMMANDS,
         *connection_commands.COMMANDS,
         *server_commands.COMMANDS,

@@ -1,7 +1,7 @@
 """Implements MULTI, EXEC and DISCARD.
 
-EXEC runs its commands in order. The first XADD or XACK takes all later ones along into one broker
-transaction, as far as they can overtake the commands in between without changing a reply.
+EXEC runs its commands in order. The first XADD, XACK or EXPIRE takes all later ones along into one
+broker transaction, as far as they can overtake the commands in between and change no reply.
 """
 
 from __future__ import annotations
@@ -16,6 +16,13 @@ from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_settling import prepare_xacks
 from node.protocols.redis.handlers import OK, CommandError, EncodedParts, Reply
+from node.protocols.redis.key_expiry import (
+    EXPIRY_CHANGES,
+    EXPIRY_CHANGES_MAX,
+    ExpiryChanges,
+    may_delete,
+    require_expiry,
+)
 from node.protocols.redis.parser import size_of
 from node.protocols.redis.replies import encode, error_text, status
 from node.protocols.redis.session import LARGE_INPUT_BYTES, ClientSession, QueuedCommands, as_reply
@@ -27,10 +34,12 @@ NOT_QUEUED = ("multi", "exec", "discard", "watch", "quit", "reset")
 # These return entries, so their replies can be large.
 READS = ("xrange", "xrevrange", "xread", "xreadgroup", "xclaim", "xautoclaim", "xinfo|stream")
 
-_ATOMIC = ("xadd", "xack")
+_ATOMIC = {"xadd": "xadd", "xack": "xack", **dict.fromkeys(EXPIRY_CHANGES, "expire")}  # kinds
 _NEUTRAL = ("ping", "echo", "time", "unwatch", "wait", "waitaof")
 # Neither the replies to these nor their effects depend on the pending lists.
 _IGNORING_ACKS = ("xadd", "xdel", "xlen", "xrange", "xrevrange", "xread", "exists", "type", "ttl")
+# These neither show a deadline nor create or delete a key.
+_IGNORING_EXPIRY = ("xtrim", "xdel", "xlen", "xrange", "xrevrange")
 _ATTEMPTS_MAX = 5
 _COMMANDS_PER_TURN = 256
 _QUEUED = status("QUEUED")
@@ -101,6 +110,11 @@ async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
             raise CommandError(f"{_ABORTED} previous errors.")
         if queued.size > LARGE_INPUT_BYTES:
             await session.await_room()
+        try:
+            for name in sorted({command.name for command, _ in queued.requests}):
+                await require_expiry(session, name)
+        except (CommandError, RequestRefused) as failure:
+            return _after_failure(failure, [], 0, has_written=False)
         return await _run_all(session, queued.requests)
     finally:
         session.may_block = True
@@ -108,7 +122,7 @@ async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
 
 
 async def _run_all(session: ClientSession, requests: Requests) -> Reply:
-    done: Iterator[Reply] = iter(())  # for the XADDs and XACKs up to `last_done`
+    done: Iterator[Reply] = iter(())  # for the atomic commands up to `last_done`
     last_done = -1
     replies: list[Reply] = []
     room, has_written = EXEC_REPLY_BYTES_MAX, False
@@ -153,22 +167,36 @@ def _after_failure(
 
 def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
     places = []
-    passed: dict[str, set[bytes]] = {"xadd": set(), "xack": set()}  # keys that each cannot pass
+    passed = {kind: set[bytes]() for kind in _ATOMIC.values()}  # keys that each cannot pass
+    created, expiries = set[bytes](), 0
     for at in range(first, len(requests)):
         command, request = requests[at]
         keys = command.keys_of(request)
         if (at - first) % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1 or len(keys) > 16:
             yield _COMMANDS_PER_TURN + len(request)
-        if command.name in _ATOMIC:
-            if keys[0] in passed[command.name]:
+        if kind := _ATOMIC.get(command.name):
+            deletes = kind == "expire" and may_delete(command.name, request)
+            expiries += kind == "expire"
+            if keys[0] in passed["xadd" if deletes else kind] or expiries > EXPIRY_CHANGES_MAX:
                 break
             places.append(at)
+            if deletes:
+                for blocked in passed.values():
+                    blocked.add(keys[0])
+            elif kind == "expire" and keys[0] not in created:
+                passed["xadd"].add(keys[0])  # It must not find the stream of a later XADD.
+            elif kind == "xadd" and all(
+                word[:11].lower() != b"nomkstream" for word in request[2:9]
+            ):
+                created.add(keys[0])
         elif not keys and command.name not in _NEUTRAL:
             break
         else:
             passed["xadd"].update(keys)
             if command.name not in _IGNORING_ACKS:
                 passed["xack"].update(keys)
+            if command.name not in _IGNORING_EXPIRY:
+                passed["expire"].update(keys)
     return places
 
 
@@ -179,20 +207,23 @@ async def _commit(session: ClientSession, requests: Requests) -> Iterator[Reply]
         try:
             return await _try_commit(session, requests)
         except RequestRefused as refused:
-            if refused.reason not in ("LEASE_LOST", "TRANSACTION_ABORTED"):
+            if refused.reason not in ("LEASE_LOST", "TRANSACTION_ABORTED", "TOPIC_NOT_FOUND"):
                 raise
     return await _try_commit(session, requests)
 
 
 async def _try_commit(session: ClientSession, requests: Requests) -> Iterator[Reply]:
-    args: dict[str, list[list[bytes]]] = {name: [] for name in _ATOMIC}
+    args: dict[str, list[list[bytes]]] = {kind: [] for kind in _ATOMIC.values()}
     await session.api.work.run(
-        mapped(lambda one: args[one[0].name].append(one[1][1:]), requests, 1)
+        mapped(lambda one: args[_ATOMIC[one[0].name]].append(one[1][1:]), requests, 1)
     )
+    names = [command.name for command, _ in requests if command.name in EXPIRY_CHANGES]
+    expiries = ExpiryChanges(session, list(zip(names, args["expire"], strict=True)))
+    await expiries.prepare()
     counts, acks = await prepare_xacks(session, args["xack"])
-    added = await add_atomically(session, args["xadd"], acks)
-    replies = {"xack": iter(counts), "xadd": iter(added)}
-    return (next(replies[command.name]) for command, _ in requests)
+    added = await add_atomically(session, args["xadd"], acks, expiries.admit)
+    replies = {"xack": iter(counts), "xadd": iter(added), "expire": iter(await expiries.replies())}
+    return (next(replies[_ATOMIC[command.name]]) for command, _ in requests)
 
 
 COMMANDS = (

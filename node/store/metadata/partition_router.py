@@ -80,6 +80,10 @@ class LeaderNotReady(Exception):
     """An operation raises this if it has done nothing and should be retried shortly."""
 
 
+class DeletedInDoubt(RequestRefused):
+    """The topic was deleted, but an earlier attempt of the change may have taken effect."""
+
+
 class PartitionRouter:
     """Routes the requests of one node to the leaders of partitions."""
 
@@ -89,6 +93,7 @@ class PartitionRouter:
         self._cluster = cluster
         self._replicas = replicas
         self._epoch_waits: dict[int, tuple[int, asyncio.Event]] = {}  # by topic number
+        self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
         self.watch_catalog(self._end_epoch_waits)
 
     # Topics
@@ -327,6 +332,10 @@ class PartitionRouter:
         self._cluster.calls.serve(_peer_method(path), serve)
         return operation
 
+    def guard(self, prefixes: tuple[str, ...], check: Callable[[LocalReplica], None]) -> None:
+        """Runs `check` before the operations with such paths. It may raise what they may."""
+        self._guards.append((prefixes, check))
+
     async def ask(
         self, group_id: int, operation: PartitionOperation[Q, R], request: Q, deadline: Deadline
     ) -> R:
@@ -338,9 +347,11 @@ class PartitionRouter:
             try:
                 node_id, leadership = await self._route(group_id, operation, deadline, attempts)
             except RequestRefused as refused:
-                if refused.reason != "NO_LEADER":
-                    raise
-                break
+                if refused.reason == "NO_LEADER":
+                    break
+                if in_doubt and operation.changes:
+                    raise DeletedInDoubt.from_error(refused.error) from None
+                raise
             attempts += 1
             try:
                 answer = await self._ask_once(
@@ -459,6 +470,9 @@ class PartitionRouter:
             text = f"node {self.node_id} does not lead"
             return _retry_response(wire.RETRY_REASON_NOT_LEADER, text)
         try:
+            for prefixes, check in self._guards:
+                if operation.method.path.startswith(prefixes):
+                    check(local)
             return await self._run_with_repair(local, operation, request)
         except NotLeader as error:
             return _retry_response(wire.RETRY_REASON_NOT_LEADER, str(error))

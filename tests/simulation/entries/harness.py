@@ -32,6 +32,9 @@ class Caller:
         topic, _, partition = key.decode().partition("#")
         return topic, int(partition or 0)
 
+    def possible_topics(self, key: bytes) -> list[str]:
+        return [f"default/{self.stream(key)[0]}"]
+
     async def await_room(self) -> None:
         self.has_room = True
 

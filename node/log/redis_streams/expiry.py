@@ -1,0 +1,179 @@
+"""Serves the deadlines of streams on their leaders, and deletes the streams that have expired.
+
+A stream first expires in its own log, which orders that with every XADD, EXPIRE and PERSIST. Only
+then is its topic deleted. Requests wait meanwhile, and end as for any deleted topic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused, Throttled
+from cluster.controller.commands import Done
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, poll_until
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.log.read.held_back import await_transactions
+from node.partition.commands import ChangeEntries, EntriesChanged
+from node.partition.redis_streams.expiry import EXPIRED, NEVER
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
+from node.store.metadata.topics.commands import DeleteTopic
+from node.store.replica.local import LocalReplica
+from node.v1 import entries_pb2 as pb
+
+ChangeStream = Callable[[LocalReplica, pb.ChangeEntriesRequest], Awaitable[pb.EntryResult]]
+
+_DELETIONS_AT_ONCE = 16
+_LAG_MS_MAX = 5_000  # Confirmed time that lags by more will catch up at once, after a clock jump.
+_WAIT_S_MAX = 86_400.0
+
+
+class StreamExpiry:
+    """Has a timer for each stream with a deadline that this node leads. `change_entries` makes the
+    changes that concern more than the deadline."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        change_entries: ChangeStream,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._change_entries = change_entries
+        self._tasks = tasks
+        self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
+        self._removing: set[int] = set()
+        self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
+        router.guard(("entries.", "pending."), self._refuse_if_due)
+        router.watch_leaders(self._review)
+        for local in router.led():
+            self._review(local.group_id)
+
+    async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
+        """Is the partition operation for every change of a stream."""
+        change, store = request.change, local.store
+        if change.expiry_rules:
+            await self._router.ensure_machine_version(local, features.KEY_EXPIRY)
+            for rule in change.expiry_rules:
+                if not rule.is_relative and NEVER < rule.ms <= store.confirmed_ms():
+                    rule.ms = EXPIRED
+        try:
+            if change.HasField("set_expiry"):
+                return await _propose(local, change)
+            return await self._change_entries(local, request)
+        except RequestRefused:
+            self._refuse_if_due(local)
+            raise
+        except asyncio.CancelledError:
+            if change.expiry_rules:  # The proposal may still be applied.
+                self._start(self._review_when_applied(local, local.group.last_index))
+            raise
+        finally:
+            if change.expiry_rules:
+                self._review(local.group_id)
+
+    async def deadline(self, local: LocalReplica, _request: Empty) -> pb.StreamDeadline:
+        """Is a partition operation."""
+        await local.group.read_index()
+        store = local.store
+        await await_transactions(store, lambda: bool(store.machine.entries.expiry.undecided))
+        self._refuse_if_due(local)
+        deadline_ms = store.machine.entries.expiry.committed_ms
+        return pb.StreamDeadline(deadline_ms=deadline_ms, now_ms=store.stamp().wall_time_ms)
+
+    def _refuse_if_due(self, local: LocalReplica) -> None:
+        """The request is retried until the topic is deleted, or its deadline has moved."""
+        if _is_due(local):
+            self._review(local.group_id)
+            raise LeaderNotReady("the key has expired, and is being deleted")
+
+    async def _review_when_applied(self, local: LocalReplica, index: int) -> None:
+        store = local.store
+        await poll_until(
+            lambda: not store.leader_term or store.machine.applied_index >= index, RETRY_S
+        )
+        self._review(local.group_id)
+
+    def _review(self, group_id: int) -> None:
+        """Sets or cancels the stream's timer, or begins its removal."""
+        if (timer := self._timers.pop(group_id, None)) is not None:
+            timer.cancel()
+        if (local := self._router.led_here(group_id)) is None or group_id in self._removing:
+            return
+        store = local.store
+        if self._router.catalog.is_hidden(local.topic):  # A restore may bring a deadline.
+            wait_s = SLOW_RETRY_S
+        elif (deadline_ms := store.machine.entries.expiry.earliest_ms) == NEVER:
+            return
+        elif _is_due(local):
+            self._removing.add(group_id)
+            self._start(self._remove(local))
+            return
+        else:
+            confirmed_ms = store.confirmed_ms()
+            is_lagging = store.stamp().wall_time_ms - confirmed_ms > _LAG_MS_MAX
+            wait_s = (deadline_ms - confirmed_ms) / 1000
+            wait_s = min(wait_s, _LAG_MS_MAX / 1000 if is_lagging else _WAIT_S_MAX)
+        loop = asyncio.get_running_loop()
+        self._timers[group_id] = loop.call_later(wait_s, self._review, group_id)
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        with suppress(TaskGroupClosing):
+            self._tasks.start(work, name="key expiry")
+
+    async def _remove(self, local: LocalReplica) -> None:
+        failures = 0
+        try:
+            while (topic := self._router.catalog.topic(local.topic)) and _is_due(local):
+                try:
+                    await self._try_removal(local, DeleteTopic(topic_id=topic.topic_id))
+                except (
+                    RequestRefused,
+                    RaftRefused,
+                    ProposalLost,
+                    ProposalOutcomeUnknown,
+                    LeaderNotReady,
+                ):
+                    failures += 1
+                    await asyncio.sleep(backoff_s(failures, RETRY_S, SLOW_RETRY_S))
+        finally:
+            self._removing.discard(local.group_id)
+        if topic is not None:
+            self._review(local.group_id)
+
+    async def _try_removal(self, local: LocalReplica, deletion: DeleteTopic) -> None:
+        store = local.store
+        expiry = store.machine.entries.expiry
+        if expiry.deadline_ms == EXPIRED:
+            async with self._deletions:
+                await self._access.command(lambda: deletion, Done, Deadline(HOLD_S))
+        elif expiry.undecided:
+            await await_transactions(store, lambda: bool(expiry.undecided))
+        else:
+            await _propose(local, pb.EntryChange(expire_ms=expiry.deadline_ms))
+
+
+async def _propose(local: LocalReplica, change: pb.EntryChange) -> pb.EntryResult:
+    try:
+        reply = await propose(local, ChangeEntries(local.store.stamp(), change.SerializeToString()))
+    except Throttled as error:
+        raise LeaderNotReady(str(error)) from error
+    assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of the deadline"
+    return pb.EntryResult.FromString(reply.result)
+
+
+def _is_due(local: LocalReplica) -> bool:
+    store = local.store
+    deadline_ms = store.machine.entries.expiry.earliest_ms
+    if deadline_ms == NEVER or not store.leader_term:
+        return False
+    return deadline_ms == EXPIRED or deadline_ms <= store.confirmed_ms()
