@@ -235,6 +235,16 @@ def _set_expiry(
     return None
 
 
+def concerns_only_expiry(data: bytes) -> bool:
+    return pb.EntryChange.FromString(data).WhichOneof("kind") in ("set_expiry", "expire_ms")
+
+
+def repeat_expiry_rules(machine: Partition, append: Append) -> None:
+    """Keeps the deadline that an append has set, if salvage may have altered or skipped it."""
+    machine.wall_time_ms = max(machine.wall_time_ms, append.stamp.wall_time_ms)
+    _apply_rules(machine, pb.EntryChange.FromString(append.entries).expiry_rules, None)
+
+
 def _apply_rules(machine: Partition, rules: Sequence[pb.ExpiryRule], own: Key | None) -> bytes:
     outcomes = bytearray()
     for rule in rules:

@@ -17,6 +17,8 @@ from node.partition import commands as c
 from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import bits_at, run_bits, runs
+from node.partition.redis_streams.changes import concerns_only_expiry, repeat_expiry_rules
+from node.partition.redis_streams.expiry import Expiry
 from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
 from node.partition.transaction_steps import abort_transactions
 from node.store.replica import codec
@@ -69,6 +71,8 @@ def salvage_partition(
         history.follow(machine, checkpoint.live_index)
         history.run(until=checkpoint.index, next_offset=machine.next_offset)
         if loss.guessed_offsets:  # The checkpoint's acknowledgements would not match them.
+            history.machine.entries.expiry = expiry = Expiry()  # Its renewals have left the log.
+            expiry.change(machine.entries.expiry.committed_ms, 0)
             replay, machine = history, history.machine
         else:
             replay = _Replay(stored, machine, index, loss := PartitionLoss())
@@ -241,6 +245,7 @@ class _Replay:
                     )
                     command = replace(command, transaction=None, commits=False, producer=None)
                 self._append(entry, command, row, next_offset if row is None else row.base_offset)
+                repeat_expiry_rules(machine, command)
             if row is not None and row.entry_index == entry.index:
                 self._restored_rows = self._rejected_batches = 0
                 row = next(rows, None)
@@ -286,6 +291,8 @@ class _Replay:
         is_omitted = (self._has_gap and isinstance(command, _NEED_EVERY_ENTRY)) or (
             not self._knows_offset and isinstance(command, _NEED_OFFSETS)
         )
+        if isinstance(command, c.ChangeEntries) and concerns_only_expiry(command.data):
+            is_omitted = False
         if command is None or is_omitted:
             self.machine.skip(entry.index)
         else:

@@ -5,9 +5,12 @@ import asyncio
 import pytest
 
 from node.api.context import RequestContext
-from node.api.redis_streams.entries import StreamEntriesApi
+from node.api.redis_streams.entries import AdmittedExpiry, StreamEntriesApi
 from node.partition.commands import CommandRefused, Reason
+from node.v1.entries_pb2 import ExpiryRule
 from quorumq.v1 import admin_pb2 as pb
+from tests.simulation.backup.harness import play
+from tests.simulation.entries.harness import Caller
 from tests.simulation.redis.harness import ErrorReply, simulate
 
 _NO_ROOM = CommandRefused(Reason.BAD_REQUEST, "the partition takes no further batch")
@@ -197,3 +200,23 @@ def test_a_reader_of_a_missing_key_sleeps_until_that_key_appears(monkeypatch):
         assert await waiting == [[b"s", [[b"1-0", [b"f", b"v"]]]]]
 
     simulate(scenario, nodes=1)
+
+
+def test_a_restored_stream_has_its_deadline():
+    async def scenario(scene):
+        api, context = scene.cluster.nodes[1].services.api, RequestContext()
+        await api.admin.stream_keys.create("default/s", b"s", context)
+        await Caller(scene.cluster)("XADD s 1 f v")
+        await scene.create()
+        rules = [ExpiryRule(ms=60_000, is_relative=True)]
+        expiry = AdmittedExpiry(_topic(scene.cluster, "s"), rules, [])
+        await api.stream_entries.add_atomically((), (), api.transactions, context, [expiry])
+        await scene.create()
+        await scene.restore(scene.client, {"s": "copy"})
+        topics = [_topic(scene.cluster, key) for key in ("s", "copy")]
+        original, copy = [await api.stream_entries.deadline(one, context) for one in topics]
+        assert original.deadline_ms == copy.deadline_ms > 0
+        await asyncio.sleep(61)
+        assert _topic(scene.cluster, "copy") is None
+
+    play(scenario)
