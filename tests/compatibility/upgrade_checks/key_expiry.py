@@ -26,7 +26,10 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     await require_refusals()
     yield
     async with Redis.from_url(cluster.nodes[1].redis_url, protocol=2) as redis:
-        await redis.pipeline().xadd("expiring", {"n": 2}).expire("expiring", 600).execute()
+        exec_ = redis.pipeline()
+        exec_.xadd("expiring", {"n": 2})
+        exec_.expire("expiring", 600)
+        await exec_.execute()
         assert 0 < await redis.ttl("expiring") <= 600
         assert await redis.xlen("expiring") == 2 * len(cluster.nodes) + 1
         assert await redis.expire("expiring", 0)

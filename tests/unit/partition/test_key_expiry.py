@@ -26,8 +26,7 @@ class Stream:
 
     def apply(self, command):
         reply, _ = self.machine.apply(index := self.machine.applied_index + 1, 1, command)
-        for name, encode in self.machine.freeze().segments:
-            self._segments[name] = encode and encode()
+        self._segments.update(self.machine.freeze().changed_segments())
         stored = [(name, data) for name, data in self._segments.items() if data]
         self.machine = PartitionMachine.restored(index, stored)
         return reply
