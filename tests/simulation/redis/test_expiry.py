@@ -7,6 +7,7 @@ import pytest
 from node.api.context import RequestContext
 from node.api.redis_streams.entries import AdmittedExpiry, StreamEntriesApi
 from node.partition.commands import CommandRefused, Reason
+from node.store.salvage.replica import StoredReplica
 from node.v1.entries_pb2 import ExpiryRule
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.backup.harness import play
@@ -220,3 +221,25 @@ def test_a_restored_stream_has_its_deadline():
         assert _topic(scene.cluster, "copy") is None
 
     play(scenario)
+
+
+@pytest.mark.parametrize("renewal", [[], [["XADD", "s", 1, "f", "v"], ["XADD", "s", 9, "f", "v"]]])
+def test_salvage_keeps_a_renewal_that_follows_a_lost_entry(renewal):
+    async def scenario(cluster):
+        client, node = cluster.connect(), cluster.nodes[1]
+        await client.multi(["XADD", "s", 1, "f", "v"], ["EXPIRE", "s", 30])
+        await client.call("XADD", "s", 2, "f", "v")
+        group = _leader(cluster, "s").group
+        lost_index = group.last_index
+        await client.multi(*renewal, ["EXPIRE", "s", 900])
+        deadline_ms = await client.call("PEXPIRETIME", "s")
+        await node.crash()
+        batch = node.engine.new_batch()
+        batch.delete(StoredReplica(node.engine, group.group_id).entry_key(lost_index))
+        node.engine.write(batch)
+        assert await node.salvage()
+        node.start()
+        await asyncio.sleep(40)
+        assert await cluster.connect().call("PEXPIRETIME", "s") == deadline_ms
+
+    simulate(scenario, nodes=1)
