@@ -76,6 +76,7 @@ class Peers:
         self._lead_changes: dict[int, int] = {}
         self._watchers: dict[int, list[asyncio.Future[tuple[int, int] | None]]] = {}
         self._leader_watchers: list[Callable[[int], None]] = []
+        self._absence_watchers: list[Callable[[], None]] = []
 
     # --- nodes -----------------------------------------------------------------------------------
 
@@ -84,8 +85,17 @@ class Peers:
         return list(self._nodes)
 
     def set_node(self, node_id: int) -> None:
-        if node_id != self.node_id:
-            self._nodes.setdefault(node_id, PeerState())
+        if node_id != self.node_id and node_id not in self._nodes:
+            self._nodes[node_id] = PeerState()
+            self._notify_absence()
+
+    def watch_absences(self, absent: Callable[[], None]) -> None:
+        """Calls `absent` when a node goes down, or is added before it has been heard."""
+        self._absence_watchers.append(absent)
+
+    def _notify_absence(self) -> None:
+        for absent in self._absence_watchers:
+            absent()
 
     def forget_node(self, node_id: int) -> None:
         self._nodes.pop(node_id, None)
@@ -154,6 +164,7 @@ class Peers:
             if state.alive and state.silent_ticks >= self.silence_ticks:
                 state.alive = False
                 lost.append(node_id)
+                self._notify_absence()
         bases = {n: s.wall_base_ms for n, s in self._nodes.items() if s.wall_base_ms is not None}
         bases[OWN] = self._wall_base_ms()
         self._median_base_ms = machine_median(bases, self.machines)

@@ -32,11 +32,18 @@ class LeaderReach:
         self._host = host
         self._machine = machine
         self._ask_transfer = ask_transfer
+        self._changed = asyncio.Event()
         host.calls.serve(_REACHED, self._serve)
+        host.peers.watch_absences(self._changed.set)
+        machine.on_leadership(lambda _term, _is_leader: self._changed.set())
 
     async def run(self) -> NoReturn:
         successor = 0
         while True:
+            while not self._misses_member():
+                successor = 0
+                self._changed.clear()
+                await self._changed.wait()
             await asyncio.sleep(_INTERVAL_S)
             before, successor = successor, await self._successor()
             # A member that starts or stops is seen by some nodes a moment sooner than by others.
@@ -47,10 +54,14 @@ class LeaderReach:
                 except PeerError as error:
                     logger.info("the controller's leadership could not be moved: %s", error)
 
+    def _misses_member(self) -> bool:
+        peers = self._host.peers
+        return self._machine.is_leader and not all(map(peers.is_alive, peers.nodes))
+
     async def _successor(self) -> int:
         """Returns the node id of a better leader, or 0. Only a leader that misses a member asks."""
         host, catalog = self._host, self._machine.catalog
-        if not self._machine.is_leader or all(map(host.peers.is_alive, host.peers.nodes)):
+        if not self._misses_member():
             return 0
         for voter in host.groups[CONTROLLER_GROUP_ID].configuration.voters:
             node_id = host.peers.node_of(voter)

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
+from math import ceil
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
@@ -26,16 +27,20 @@ logger = logging.getLogger(__name__)
 
 _PARTITIONS_PER_YIELD = 32
 _TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
+_EVICTION_SCANS = 16  # So many calls of `due_eviction` cover all producers.
 _DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
 
 
 @dataclass(slots=True)
 class _Findings:
-    """Spares a partition the scans of its subscriptions while their result cannot change."""
+    """Spares a partition the searches for work while their result cannot change."""
 
     drop_inputs: tuple[int, ...] = ()
     fruitless_drop_scans: int = 0
     slowest_stream: str = ""
+    has_proposed: bool = False
+    quiet_state: tuple[int, ...] = ()
+    quiet_until: float = 0.0  # Before this loop time, nothing becomes due in that state.
 
 
 class LeaderMaintenance:
@@ -61,13 +66,14 @@ class LeaderMaintenance:
 
     async def run(self) -> None:
         async for _ in every(self._interval_s):
-            led = self._replicas.led()
+            led, now = self._replicas.led(), asyncio.get_running_loop().time()
             for group_id in self._findings.keys() - {local.group_id for local in led}:
                 del self._findings[group_id]
             for number, local in enumerate(led):
-                if local.group.is_leader:
+                if local.group.is_leader and not self._is_quiet(local, now):
                     self.look_at(local)
                     await self._finish_trim(local)
+                    await self._evict_producers(local)
                 if number % _PARTITIONS_PER_YIELD == _PARTITIONS_PER_YIELD - 1:
                     await asyncio.sleep(0)
 
@@ -82,6 +88,19 @@ class LeaderMaintenance:
                 return
             self._trim(local, settings)
 
+    async def _evict_producers(self, local: LocalReplica) -> None:
+        """Makes room in a crowded table of producers. Ids spread evenly over the scans."""
+        share = ceil(local.store.excess_producers / _EVICTION_SCANS)
+        for _ in range(_EVICTION_SCANS if share else 0):
+            await asyncio.sleep(_TRIM_PAUSE_S)
+            if not local.group.is_leader:
+                return
+            self._propose(local, local.store.due_eviction(self._is_nameless, share))
+
+    def _is_nameless(self, producer_id: int) -> bool:
+        """Named producers never expire, because the next process of one resumes from its state."""
+        return not self._catalog.producer_by_id(producer_id)
+
     def look_at(self, local: LocalReplica) -> None:
         """Proposes the commands that are due in one partition that this node leads."""
         settings = maintained_settings(self._catalog, local.topic)
@@ -93,11 +112,25 @@ class LeaderMaintenance:
         has_retention = (
             settings.retention_ms or settings.retention_bytes or settings.retention_consumed
         )
-        if has_retention or store.machine.redrives.is_used:
+        if has_trims := has_retention or store.machine.redrives.is_used:
             self._trim(local, settings)
-        # Named producers never expire, because the next process of one resumes from its state.
-        self._propose(local, store.due_expiry(lambda one: not self._catalog.producer_by_id(one)))
+        self._propose(local, store.due_expiry(self._is_nameless))
         self._drop(local)
+        machine, found = store.machine, self._findings[local.group_id]
+        may_trim = has_trims and machine.first_offset < machine.next_offset
+        is_done = found.fruitless_drop_scans >= _DROP_SCANS and not found.has_proposed
+        quiet_ms = store.time_to_expiry_ms() if is_done and not may_trim else 0
+        found.quiet_state, found.has_proposed = self._state(local), False
+        found.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
+
+    def _is_quiet(self, local: LocalReplica, now: float) -> bool:
+        found = self._findings.get(local.group_id)
+        if found is None or now >= found.quiet_until:
+            return False
+        return found.quiet_state == self._state(local)
+
+    def _state(self, local: LocalReplica) -> tuple[int, ...]:
+        return local.store.leader_term, local.store.machine.applied_index, self._catalog.version
 
     def _drop(self, local: LocalReplica) -> None:
         """Looks for the state of deleted subscriptions, unless nothing has been deleted or added
@@ -146,6 +179,7 @@ class LeaderMaintenance:
         """Proposes without waiting. If the command is lost, it is due again at the next check."""
         if command is None:
             return
+        self._findings.setdefault(local.group_id, _Findings()).has_proposed = True
         try:
             future = local.group.propose(codec.encode(command), expected_term=local.group.term)
         except RaftRefused as error:

@@ -219,6 +219,7 @@ def _advance_sequence(
         log_time_ms=machine.log_time_ms,
         producer_state=append.producer_state,
         in_window=not append.dedup_id,
+        is_evictable=not producer.rules and machine.machine_version >= features.CROWDED_PRODUCERS,
     )
 
 

@@ -31,7 +31,10 @@ def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
 def open_queue(machine: Partition, index: int, command: c.OpenQueue) -> c.Reply:
     position = _clamp_position(machine, command.position)
     owner = command.exclusive_session(machine.machine_version)
-    return machine.queues.open(command.subscription_id, position, owner, index=index)
+    limit = c.QUEUES_MAX if machine.machine_version >= features.MANY_QUEUES else c.OLD_QUEUES_MAX
+    return machine.queues.open(
+        command.subscription_id, position, owner, index=index, count_max=limit
+    )
 
 
 def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:

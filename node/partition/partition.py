@@ -108,11 +108,6 @@ class Partition:
         """Counts the removals by compaction. Those of aborts never affect a stable record."""
         return self.compacted.serial - self.transactions.removals
 
-    @property
-    def is_consumed(self) -> bool:
-        """Whether a queue, a stream owner or a redrive needs the leader's periodic attention."""
-        return bool(len(self.queues) or self.positions.owners or self.redrives.departing)
-
     def count_records(self, first: int = 0, end: int | None = None) -> int:
         """Returns the number of records with first <= offset < end, by default stable ones."""
         first, end = (

@@ -10,7 +10,8 @@ in the window, since dedup.py knows its offset.
 An unknown id is accepted only at sequence 0, and only above the highest id that has expired here. A
 lower id may have been forgotten, and its apparent first batch may be a repeat.
 
-Self-fencing producers, such as Kafka's, follow other rules: see SequenceRules.
+Self-fencing producers, such as Kafka's, follow other rules: see SequenceRules. Once forgotten,
+their repeats look like new batches, so they are never evicted to make room.
 """
 
 from __future__ import annotations
@@ -38,12 +39,13 @@ _PREFIX = b"producers/"
 _BUCKETS = 256
 _WINDOW_BYTES = PRODUCER_WINDOW_BATCHES * _BATCH.size
 _SEQUENCE_WRAP = 1 << 31
+_EVICTABLE = 0x80  # a bit in the stored number of batches, from features.CROWDED_PRODUCERS on
 
 
 class KnownProducer(NamedTuple):
     """Holds one producer's state. It is immutable, so a freeze needs no copy. `window` packs the
     latest batches, oldest first. Until a record is stored, `last_offset` is -1 and `next_sequence`
-    is 0."""
+    is 0. `is_evictable` means that its repeats would be refused if it were forgotten."""
 
     epoch: int
     next_sequence: int
@@ -51,6 +53,7 @@ class KnownProducer(NamedTuple):
     log_time_ms: int
     window: bytes
     state: bytes
+    is_evictable: bool = False
 
 
 class Producers(BucketTable[int, KnownProducer]):
@@ -65,8 +68,8 @@ class Producers(BucketTable[int, KnownProducer]):
         return self._rows(producer_id % _BUCKETS).get(producer_id)
 
     def put(self, producer_id: int, known: KnownProducer) -> None:
-        """Stores a producer from a backup."""
-        self._change(producer_id % _BUCKETS)[producer_id] = known
+        """Stores a named producer from a backup."""
+        self._change(producer_id % _BUCKETS)[producer_id] = known._replace(is_evictable=False)
 
     def check(
         self, sequence: ProducerSequence, record_count: int
@@ -96,6 +99,7 @@ class Producers(BucketTable[int, KnownProducer]):
         log_time_ms: int,
         producer_state: bytes,
         in_window: bool = True,
+        is_evictable: bool = False,
     ) -> None:
         """Records a batch that `check` has accepted. `in_window` keeps it to answer repeats."""
         bucket = sequence.producer_id % _BUCKETS
@@ -125,6 +129,7 @@ class Producers(BucketTable[int, KnownProducer]):
             log_time_ms,
             window,
             producer_state,
+            is_evictable,
         )
 
     def open(
@@ -167,6 +172,12 @@ class Producers(BucketTable[int, KnownProducer]):
         """Returns the sorted ids in one bucket that were last active at or before a log time."""
         known = self._rows(bucket)
         return sorted(i for i, p in known.items() if p.log_time_ms <= idle_since_ms)
+
+    def evictable_in(self, bucket: int, idle_since_ms: int) -> list[tuple[int, int]]:
+        """Works like `idle_in`, but returns the log time and id of evictable producers."""
+        known = self._rows(bucket).items()
+        found = ((p.log_time_ms, i) for i, p in known if p.is_evictable)
+        return [one for one in found if one[0] <= idle_since_ms]
 
     def _check_self_fencing(
         self, sequence: ProducerSequence, known: KnownProducer | None, record_count: int
@@ -271,7 +282,7 @@ def _encode(bucket: dict[int, KnownProducer]) -> bytes:
                 known.next_sequence,
                 known.last_offset + 1,
                 known.log_time_ms,
-                len(known.window) // _BATCH.size,
+                len(known.window) // _BATCH.size | known.is_evictable * _EVICTABLE,
                 len(known.state),
             )
         )
@@ -283,6 +294,8 @@ def _decode(name: bytes, data: bytes) -> dict[int, KnownProducer]:
     reader = SegmentReader(name, data)
     bucket: dict[int, KnownProducer] = {}
     for producer_id, epoch, next_sequence, end, time_ms, batches, size in reader.rows(_HEAD):
-        window, state = reader.take(batches * _BATCH.size), reader.take(size)
-        bucket[producer_id] = KnownProducer(epoch, next_sequence, end - 1, time_ms, window, state)
+        window, state = reader.take((batches & ~_EVICTABLE) * _BATCH.size), reader.take(size)
+        bucket[producer_id] = KnownProducer(
+            epoch, next_sequence, end - 1, time_ms, window, state, bool(batches & _EVICTABLE)
+        )
     return bucket

@@ -16,9 +16,10 @@ from node.partition.partition import Partition
 def trim(machine: Partition, command: c.Trim) -> c.Outcome:
     """Keeps pending dead letters, even those given up after the leader proposed the trim."""
     records = machine.count_records()
-    pending = [(queue, queue.pending_records(machine.stable_offset)) for queue in machine.queues]
     counts_drops = machine.machine_version >= features.DROP_COUNTS
     is_counted = counts_drops and not _is_operator_trim(machine, command)
+    counted = machine.queues if is_counted else ()
+    pending = [(queue, queue.pending_records(machine.stable_offset)) for queue in counted]
     letters = machine.queues.dead_letter_offsets(machine.machine_version)
     added = [
         hole
@@ -30,7 +31,7 @@ def trim(machine: Partition, command: c.Trim) -> c.Outcome:
         and _add_hole(machine, hole)
     ]
     in_order = sorted(added)
-    for queue in machine.queues:
+    for queue in machine.queues if added else ():
         queue.cut_out(in_order)
     first_offset = min(command.first_offset, machine.stable_offset, *letters[:1])
     first_offset = machine.redrives.needed_from(first_offset)
@@ -43,7 +44,7 @@ def trim(machine: Partition, command: c.Trim) -> c.Outcome:
         machine.redrives.trim(first_offset)
     elif not added:
         return c.Trimmed(first_offset), ()
-    for queue, before in pending if is_counted else ():
+    for queue, before in pending:
         queue.count_trimmed(before - queue.pending_records(machine.stable_offset))
     trimmed = c.Trimmed(first_offset, tuple(added), records - machine.count_records())
     return trimmed, (trimmed,)

@@ -19,6 +19,7 @@ from node.log.maintenance import LeaderMaintenance
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.attention import Attention
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.store import PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
@@ -132,14 +133,12 @@ class Broker:
             CheckpointStore(self.engine, CONTROLLER_GROUP_ID),
         )
 
-    def _new_store(
-        self, row: CatalogGroup, log: RaftLog, consumed: dict[int, None]
-    ) -> PartitionStore:
+    def _new_store(self, row: CatalogGroup, log: RaftLog, attention: Attention) -> PartitionStore:
         topic = self.catalog.topic(row.owner)
         return PartitionStore(
             group_id=row.group_id,
             machine_version=row.machine_version,
-            consumed=consumed,
+            attention=attention,
             is_only_partition=topic is not None and topic.partitions == 1,
             reader=self.engine,
             log=log,

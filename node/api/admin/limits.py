@@ -56,7 +56,7 @@ LIMITS = {
     "replicas_max": model.REPLICAS_MAX,
     "replication_factor_max": model.REPLICATION_FACTOR_MAX,
     "subscriptions_max": topic_model.SUBSCRIPTIONS_MAX,
-    "subscriptions_per_topic_max": topic_model.SUBSCRIPTIONS_PER_TOPIC_MAX,
+    "subscriptions_per_topic_max": topic_model.QUEUES_PER_TOPIC_MAX,
     "streams_max": topic_model.STREAMS_MAX,
     "streams_per_topic_max": topic_model.STREAMS_PER_TOPIC_MAX,
     "named_producers_max": topic_model.NAMED_PRODUCERS_MAX,

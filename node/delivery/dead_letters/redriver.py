@@ -136,7 +136,7 @@ class Redriver:
     async def _watch(self) -> None:
         """Finishes departures that no step will, because their operation may have ended."""
         async for _ in every(_POLL_S):
-            for local in self._router.consumed():
+            for local in self._router.supervised():
                 if local.store.machine.redrives.departing and local.group_id not in self._locks:
                     name = f"dead letters leave group {local.group_id}"
                     self._tasks.start(self._resume(local), name=name)

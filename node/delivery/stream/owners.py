@@ -226,7 +226,7 @@ class PartitionOwners:
 
     def _expire_owners(self, elapsed_ms: int) -> None:
         silent: dict[tuple[object, ...], int] = {}
-        for local in self._router.consumed():
+        for local in self._router.supervised():
             positions = local.store.machine.positions
             for subscription_id, owner in positions.owners.items():
                 known = positions.get(subscription_id)

@@ -70,6 +70,8 @@ class SubscriptionViews:
                 exclusive = await self._inherited_use(local, topic, subscription_id)
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
             await self._router.ensure_machine_version(local, features.QUEUES)
+            if len(machine.queues) >= commands.OLD_QUEUES_MAX:  # The partition may lag the catalog.
+                await self._router.ensure_machine_version(local, catalog.counters.machine_version)
             open_queue = commands.OpenQueue(
                 local.store.stamp(),
                 subscription_id,

@@ -25,7 +25,7 @@ from node.log.produce.publications import (
     PublishedRecord,
 )
 from node.log.produce.service import ProduceService, draining
-from node.partition.commands import ProducerSequence
+from node.partition.commands import PRODUCER_IDLE_MS_MIN, ProducerSequence
 from node.store.metadata.partition_router import topic_deleted
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.producer_ids import ProducerIds
@@ -39,6 +39,8 @@ BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
 # The partition has stored no copy of the batch, and no longer follows this producer's sequence.
 _IDENTITY_LOST = frozenset({"PRODUCER_EXPIRED", "PRODUCER_FENCED", "SEQUENCE_GAP"})
 _IDENTITIES_PER_BATCH_MAX = 3
+# After this time, a partition may have stored a batch and then forgotten its producer.
+_REMEMBERED_S = PRODUCER_IDLE_MS_MIN / 1000 * 0.9
 # A single record can cause these refusals of a whole batch.
 _BAD_CONTENT = frozenset(
     {"RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH", "FEATURE_NOT_ENABLED"}
@@ -59,6 +61,7 @@ class _Shipment:
     data: bytes
     ingested: Ingested | None  # Only the first attempt may use it.
     answer_by: float = 0.0
+    sent_at: float = 0.0
     identities: int = 0  # the number of producer ids that it has been sent with
     response: wire.ProduceResponse | None = None
 
@@ -274,6 +277,7 @@ class PartitionBatcher:
         if is_taken:
             shipment.ingested = None
             shipment.identities += producer is not None
+            shipment.sent_at = self._loop.time()
         else:
             # The publisher has accepted these records, and some of its callers cannot retry.
             self._send_after(partial(self._produce.room_for, batch), shipment)
@@ -319,7 +323,11 @@ class PartitionBatcher:
             # With the same sequence, the next batch could be taken for a repeat of this one.
             self._producer_id = 0
         if shipment.identities and is_lost:
-            if refused.error.already_stored:
+            is_expired = refused.reason == "PRODUCER_EXPIRED"
+            if is_expired and self._producer_ids is not None:
+                self._producer_ids.discard_block()
+            is_forgotten = is_expired and self._loop.time() - shipment.sent_at >= _REMEMBERED_S
+            if refused.error.already_stored or is_forgotten:
                 refused = RequestRefused("OUTCOME_UNKNOWN", refused.error.message)
             elif shipment.identities < _IDENTITIES_PER_BATCH_MAX:
                 self._send(shipment)

@@ -530,9 +530,9 @@ class Queue:
                 bits |= within(row, firsts[at], ends[at] - firsts[at])
             return bits
 
-        self.leases.remove_selected(in_ranges)
-        self.waiting.remove_selected(in_ranges)
-        self.prepared.remove_selected(in_ranges)
+        for table in (self.leases, self.waiting, self.prepared):
+            if table:  # A trim visits thousands of abandoned queues.
+                table.remove_selected(in_ranges)
         if self.group is not None:
             for first, end in ranges:
                 self.group.pending.let_go(max(first, self.settled.floor), end)

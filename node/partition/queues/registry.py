@@ -75,15 +75,16 @@ class Queues:
         exclusive: SessionOpening | None = None,
         *,
         index: int,
+        count_max: int = QUEUES_MAX,
     ) -> QueueOpened | CommandRefused:
         """Applies the OpenQueue command at log index `index`."""
         queue = self.get(subscription_id)
         if queue is None:
-            if len(self._queues) >= QUEUES_MAX:
+            if len(self._queues) >= count_max:
                 return CommandRefused(
                     Reason.QUOTA,
-                    f"the partition has {QUEUES_MAX} queue subscriptions, the most possible",
-                    limit=("queues_per_partition", QUEUES_MAX),
+                    f"the partition has {count_max} queue subscriptions, the most possible",
+                    limit=("queues_per_partition", count_max),
                 )
             queue = self._queues[index] = Queue(index, subscription_id, position, self.context)
             if exclusive is not None:

@@ -11,7 +11,7 @@ must therefore be safe to repeat.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
@@ -92,6 +92,7 @@ class PartitionRouter:
         self.node_id = cluster.node_id
         self._cluster = cluster
         self._replicas = replicas
+        self.attention = replicas.attention
         self._epoch_waits: dict[int, tuple[int, asyncio.Event]] = {}  # by topic number
         self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
         self.watch_catalog(self._end_epoch_waits)
@@ -214,9 +215,17 @@ class PartitionRouter:
         return self._replicas.led()
 
     def consumed(self) -> list[LocalReplica]:
-        """Returns the partitions led here whose consumers or dead letters need periodic work."""
+        """Returns the partitions led here that have a queue, a stream owner or a redrive."""
+        return self.led_among(self.attention.consumed)
+
+    def supervised(self) -> list[LocalReplica]:
+        """Returns the partitions led here that have a stream owner or a redrive."""
+        return self.led_among(self.attention.supervised)
+
+    def led_among(self, group_ids: Iterable[int]) -> list[LocalReplica]:
+        """Returns those of the partitions that are led here, except those of hidden topics."""
         is_hidden = self.catalog.is_hidden
-        return [local for local in self._replicas.consumed() if not is_hidden(local.topic)]
+        return [one for one in self._replicas.led_among(group_ids) if not is_hidden(one.topic)]
 
     def elected_term(self, group_id: int) -> int:
         """Returns the term in which this node leads the partition, even if not ready, or 0."""

@@ -27,6 +27,7 @@ from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, G
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import CorruptEntry, CorruptRow, Engine, StorageError, WriteBatch
 from node.partition.commands import Append
+from node.store.replica.attention import Attention
 from node.store.replica.named_readers import NamedReaders
 from node.store.replica.store import PartitionStore
 from node.store.storage import keys
@@ -101,7 +102,7 @@ class LocalReplicas:
         engine: Engine,
         *,
         tail_budget: TailBudget,
-        new_store: Callable[[CatalogGroup, RaftLog, dict[int, None]], PartitionStore],
+        new_store: Callable[[CatalogGroup, RaftLog, Attention], PartitionStore],
         on_deleted: Callable[[int, int], None],
         damaged: Callable[[StorageError], None],
     ) -> None:
@@ -118,7 +119,7 @@ class LocalReplicas:
         self.opened = 0  # counts all replicas opened since the start
         self._replicas: dict[int, LocalReplica] = {}
         self._led: dict[int, LocalReplica] = {}  # may include recently deposed leaders
-        self._consumed: dict[int, None] = {}  # group ids, maintained by the stores
+        self.attention = Attention()
         self._changed: dict[int, None] = {}  # groups to reconcile
         self._has_work = asyncio.Event()
         self.is_catalog_current = False  # The catalog of a restarted node may be outdated.
@@ -136,10 +137,8 @@ class LocalReplicas:
         """Returns the replicas that lead their group and are ready to serve."""
         return [local for local in self._led.values() if local.store.leader_term]
 
-    def consumed(self) -> list[LocalReplica]:
-        """Returns the led replicas whose consumers or dead letters need periodic attention. It is
-        called several times a second, so it avoids scanning thousands of idle replicas."""
-        replicas = (self._led.get(group_id) for group_id in self._consumed)
+    def led_among(self, group_ids: Iterable[int]) -> list[LocalReplica]:
+        replicas = map(self._led.get, group_ids)
         return [local for local in replicas if local is not None and local.store.leader_term]
 
     def _leader_changed(self, group_id: int) -> None:
@@ -234,7 +233,7 @@ class LocalReplicas:
     async def _create(self, row: CatalogGroup, replica_id: int) -> None:
         self._claim_storage(row.group_id, replica_id)
         log = await RaftLog.open(self._engine, row.group_id, self._tail_budget)
-        store = self._new_store(row, log, self._consumed)
+        store = self._new_store(row, log, self.attention)
         group = self._cluster.create_replica(
             group_id=row.group_id,
             replica_id=replica_id,
@@ -256,7 +255,7 @@ class LocalReplicas:
         logger.info("group %d: replica %d is deleted", local.group_id, local.group.replica_id)
         del self._replicas[local.group_id]
         self._led.pop(local.group_id, None)
-        self._consumed.pop(local.group_id, None)
+        self.attention.forget(local.group_id)
         self._on_deleted(local.group_id, local.log.log_bytes)
         batch = self._engine.new_batch()
         self._cluster.remove_replica(local.group_id, batch)

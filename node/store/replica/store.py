@@ -14,6 +14,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 
 from cluster.api import NotLeader
 from cluster.interfaces import (
@@ -39,6 +40,7 @@ from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes
 from node.partition.commands import (
     EXPIRE_PRODUCERS_MAX,
+    PRODUCER_IDLE_MS_MIN,
     PRODUCERS_MAX,
     Append,
     ChangeGroup,
@@ -62,6 +64,7 @@ from node.partition.commands import (
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import bytes_of
 from node.store.replica import codec
+from node.store.replica.attention import Attention
 from node.store.storage import keys
 from node.store.storage.finished_entries import FinishedEntries
 from node.store.storage.reclaim_mark import ReclaimMark
@@ -75,10 +78,11 @@ _ROW_HEAD = struct.Struct("<QIQ")
 _HAS_SKIPPED = 1 << 63
 _SKIPPED_BYTES = struct.Struct("<I")
 
-# Near the limit on producers, idle ones expire after this shorter time.
+# Near the limit on producers, idle ones expire after this shorter time, or are evicted sooner.
 _CROWDED_EXPIRY_MS = 3_600_000
 _CROWDED_PRODUCERS = PRODUCERS_MAX * 9 // 10
 _BUCKETS_PER_SCAN = 16
+_SCANNED_PRODUCERS_MAX = 256
 _AHEAD_MS_MAX = 2_000  # Beyond the skew of two leaders, a wall time this far ahead is corrected.
 _IDLE_MS_MIN = 1_000  # A new leader does not make up for less idle time than this.
 _LEASE_LEFT_MS = 60_000  # It leaves consumers this long to extend their leases.
@@ -118,7 +122,7 @@ class PartitionStore:
     - `machine_version` is the version under which the log's first entry is applied.
     - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
     - `granters` supply the leases of the next Append to be proposed; see Append.grants.
-    - `consumed` is shared by all stores, and lists the groups whose machine `is_consumed`.
+    - `attention` is shared by all stores.
     """
 
     def __init__(
@@ -132,7 +136,7 @@ class PartitionStore:
         clock_skew_ms_max: int,
         counters: NodeCounters,
         machine_version: int,
-        consumed: dict[int, None],
+        attention: Attention,
         is_only_partition: bool = False,
         unconfirmed_ms: Callable[[], int] = lambda: 0,
         uptime_since_ms: Callable[[int], int] = lambda _time_ms: 0,
@@ -147,7 +151,7 @@ class PartitionStore:
         self.listeners: list[Callable[[], None]] = []
         self.granters: list[Callable[[Append], Iterable[int]]] = []
         self.leader_term = 0
-        self._consumed = consumed
+        self._attention = attention
         self._counters = counters
         self._log = log
         self._reader = reader
@@ -204,7 +208,7 @@ class PartitionStore:
                     self._counters.compacted_records += effect.records
                     self._counters.compacted_bytes += effect.stored_bytes
         self._counters.partition_changes += 1
-        self._note_consumed()
+        self._note_change()
         if moved:
             self._notify_listeners()
         return replies
@@ -293,7 +297,7 @@ class PartitionStore:
             self._finished = FinishedEntries(range(self._log.first_index, last + 1))
         self._restored_holes = tuple(self.machine.holes)
         self._follow_corrections()
-        self._note_consumed()
+        self._note_change()
         self._notify_listeners()
 
     def _follow_corrections(self) -> None:
@@ -304,11 +308,8 @@ class PartitionStore:
         self.corrections += 1
         self.is_correcting = False
 
-    def _note_consumed(self) -> None:
-        if self.machine.is_consumed:
-            self._consumed[self.group_id] = None
-        else:
-            self._consumed.pop(self.group_id, None)
+    def _note_change(self) -> None:
+        self._attention.note(self.group_id, self.machine, is_leader=self.leader_term > 0)
 
     def count_deliveries(self) -> None:
         """Adds the queues' counts to the node's counters if this replica leads, and resets them."""
@@ -331,6 +332,7 @@ class PartitionStore:
         else:
             self._counters.elections_lost += 1
         self.leader_term = term if is_leader else 0
+        self._note_change()
         self._notify_listeners()
 
     def _continue_clocks(self) -> None:
@@ -449,6 +451,34 @@ class PartitionStore:
             due += filter(is_nameless, producers.idle_in(bucket, stamp.log_time_ms - expiry_ms))
         due = due[:EXPIRE_PRODUCERS_MAX]
         return ExpireProducers(stamp, tuple(due), expiry_ms) if due else None
+
+    def time_to_expiry_ms(self) -> float:
+        """Returns a time within which `due_expiry` finds nothing, unless the state changes. It is 0
+        for a large table, whose scan would take long."""
+        producers = self.machine.producers
+        if producers.count > min(_SCANNED_PRODUCERS_MAX, _CROWDED_PRODUCERS):
+            return 0
+        oldest_ms = min((known.log_time_ms for _, known in producers.items()), default=inf)
+        return oldest_ms + self.machine.settings.producer_expiry_ms - self.stamp().log_time_ms
+
+    @property
+    def excess_producers(self) -> int:
+        """How many producers have to go, so that the table has its usual room for new ones."""
+        return max(0, self.machine.producers.count - _CROWDED_PRODUCERS)
+
+    def due_eviction(
+        self, is_nameless: Callable[[int], bool], count: int
+    ) -> ExpireProducers | None:
+        """Returns a command to forget the `count` evictable nameless producers that have been idle
+        longest, among the next sixteenth of the table."""
+        producers, stamp = self.machine.producers, self.stamp()
+        idle: list[tuple[int, int]] = []
+        for bucket in _next_buckets(self._expiry_cursor, producers.bucket_count):
+            idle += producers.evictable_in(bucket, stamp.log_time_ms - PRODUCER_IDLE_MS_MIN)
+        nameless = (one for one in sorted(idle) if is_nameless(one[1]))
+        if not (due := list(itertools.islice(nameless, min(count, EXPIRE_PRODUCERS_MAX)))):
+            return None
+        return ExpireProducers(stamp, tuple(one[1] for one in due), stamp.log_time_ms - due[-1][0])
 
     def due_drop(self, is_deleted: Callable[[str], bool]) -> DropPositions | None:
         """Returns a command to remove what is left of deleted subscriptions. State remains if the

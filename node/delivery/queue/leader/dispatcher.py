@@ -5,7 +5,8 @@ meanwhile share the next command, so commands grow with the load instead of mult
 that are not urgent share the Raft round of the next Append if one comes soon.
 
 A command covers only queues that asked for a turn, in the order in which they asked and as far as
-the node's work budget allows. Queues without consumers are polled, a few at a time.
+the node's work budget allows. Queues without consumers are polled, a few at a time. While no
+queue is in use and nothing changes, the dispatcher rests and gets no ticks.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import NamedTuple
 
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused, RandomSource
@@ -24,6 +26,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import TURN_US
 from node.delivery.queue.leader.idle_mark import QueueIdleMark
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.tick_requests import TickRequests
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.partition_growth.order import GrowthOrder, QueueHold
 from node.log.produce.overflow import Overflow
@@ -39,6 +42,7 @@ _BACKOFF_S = 0.02
 _TIMER_S_MAX = 60.0
 _LINGER_S = 0.005  # Settlements wait this long for an Append.
 _IDLE_POLLS_PER_TICK = 32
+_UNPACED_QUEUES, _ADD_US = 100, 150  # Further leaders are created within the work budget.
 
 SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id; None if it was deleted
 
@@ -52,6 +56,7 @@ class DispatcherContext(NamedTuple):
     order: GrowthOrder
     on_dead_letters: Callable[[LocalReplica, QueueLeader], None]  # A queue has some to move.
     on_damage: Callable[[LocalReplica, StorageError], None]  # Stored data must be repaired.
+    stirred: dict[int, None]  # the groups that get the next tick
 
 
 class Dispatcher:
@@ -76,10 +81,15 @@ class Dispatcher:
         self._transaction_changes = local.store.machine.queues.context.transaction_changes.count
         self._busy: dict[int, QueueLeader] = {}
         self._idle: dict[int, int] = {}  # the other queues, with the end offset at their last turn
+        self._unpolled, self._polled_state = 0, (0, 0)
+        self._ticks = TickRequests(node.stirred, local.group_id)
+        self._ticked_ms = 0
+        self._resting: tuple[QueueLeader, ...] = ()  # the ruled queues, while ticks may be left out
         self._in_flight: list[QueueLeader] | None = None
         self._pending: OrderedDict[int, None] = OrderedDict()  # queues that asked for a turn
         self._lingering: dict[int, None] = {}  # queues that join the next command
         self._is_run_scheduled = self._has_store_changed = False
+        self._is_adding = False  # Some queues still wait for their leaders.
         # By queue, with their times, because uvloop's handle of an imminent timer has no `when`.
         self._timers: dict[int, tuple[float, asyncio.Handle]] = {}
         self._linger_timer: asyncio.TimerHandle | None = None
@@ -93,8 +103,11 @@ class Dispatcher:
         """Returns a queue's leader. Raises NotLeader, or RequestRefused SUBSCRIPTION_NOT_FOUND."""
         if self._is_deposed():
             raise NotLeader("this replica does not lead any more")
+        self._ticks.request()
         self._sync_queues()
         queue = self.local.store.machine.queues.get(subscription_id)
+        if self._is_adding and queue is not None and queue.number not in self._queues:
+            self._add(queue.number, subscription_id)
         if queue is None or queue.number not in self._queues:
             text = (
                 f"partition {self.local.partition} does not know the queue subscription"
@@ -141,6 +154,8 @@ class Dispatcher:
     def admit(self, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Returns the full queue that refuses the next Append. False means that it must wait."""
         self._sync_queues()
+        if self._is_adding:
+            return False
         if self._ruled:
             self._propose_lingering()  # It would take the Append's index.
         for leader in self._ruled.values():
@@ -149,24 +164,43 @@ class Dispatcher:
                 return verdict and (leader, verdict)
         return True
 
-    def abandoned(self, elapsed_ms: int) -> list[QueueLeader]:
-        """Returns the declared queues that are to be deleted, now that this time has passed."""
-        return [one for one in self._ruled.values() if one.lifetime.is_abandoned(elapsed_ms)]
-
-    def pass_time(self, elapsed_ms: int) -> None:
-        """Advances timeouts by the time that the event loop has run, and polls idle queues."""
+    def tick(self, elapsed_ms: int, run_ms: int) -> list[QueueLeader]:
+        """Advances timeouts by the time that the event loop has run, of which `run_ms` is the
+        total. Returns the declared queues that are to be deleted."""
+        for leader in self._resting:
+            leader.lifetime.add_rest(run_ms - elapsed_ms - self._ticked_ms)
+        self._ticked_ms, self._resting = run_ms, ()
         self._follow_settings()
         for leader in list(self._busy.values()):
             leader.pass_time(elapsed_ms)
-        if not self._idle or self._is_deposed():
+        self._poll_idle()
+        ruled = tuple(self._ruled.values())
+        abandoned = [one for one in ruled if one.lifetime.is_abandoned(elapsed_ms)]
+        if self._unpolled or not all(one.is_unused for one in self._busy.values()):
+            self._ticks.request()
+        else:
+            self._resting = ruled
+            self._ticks.request_in(min((one.lifetime.rest() for one in ruled), default=inf))
+        return abandoned
+
+    def _poll_idle(self) -> None:
+        """Looks at every idle queue once after each change of the partition, and when it is due."""
+        machine = self.local.store.machine
+        if (state := (machine.applied_index, self._ticks.alarms)) != self._polled_state:
+            self._polled_state, self._unpolled = state, len(self._idle)
+        count = min(self._unpolled, _IDLE_POLLS_PER_TICK)
+        self._unpolled -= count
+        if not count or self._is_deposed():
             return
-        now, stable_offset = self.local.store.stamp(), self.local.store.machine.stable_offset
-        for number, seen_offset in list(islice(self._idle.items(), _IDLE_POLLS_PER_TICK)):
+        now = self.local.store.stamp()
+        for number, seen_offset in list(islice(self._idle.items(), count)):
             del self._idle[number]
             self._idle[number] = seen_offset  # moves it behind the others
             due_ms = self._queues[number].next_due_ms(now)
-            if seen_offset != stable_offset or (due_ms is not None and due_ms <= 0):
+            if seen_offset != machine.stable_offset or (due_ms is not None and due_ms <= 0):
                 self._request_turn(number)
+            elif due_ms is not None:
+                self._ticks.request_in(min(due_ms, _TIMER_S_MAX * 1000))
 
     def report_damage(self) -> None:
         """Notifies the consumers that receive nothing because of damage that cannot be repaired."""
@@ -178,6 +212,7 @@ class Dispatcher:
         if self.has_ended:
             return
         self.has_ended = True
+        self._ticks.end()
         self.local.store.listeners.remove(self._store_changed)
         self.local.store.granters.remove(self.grant_appended)
         timers = [timer for _, timer in self._timers.values()]
@@ -192,6 +227,7 @@ class Dispatcher:
         if (leader := self._queues.get(number)) is not None:
             self._idle.pop(number, None)
             self._busy[number] = leader
+            self._ticks.request()
         if not later:
             self._pending[number] = None
             self._run_soon()
@@ -213,7 +249,11 @@ class Dispatcher:
         """Keeps a leader for each queue that both the state machine and the catalog have."""
         self._follow_settings()
         queues = self.local.store.machine.queues
-        if queues.changes == self._synced_changes and len(queues) == len(self._queues):
+        if queues.changes == self._synced_changes and (
+            self._budget.is_exhausted if self._is_adding else len(queues) == len(self._queues)
+        ):
+            if self._is_adding:
+                self._budget.defer(self._run)
             return
         self._synced_changes = queues.changes
         for number in [n for n in self._queues if queues.numbered(n) is None]:
@@ -223,9 +263,17 @@ class Dispatcher:
             del self._settings[number]
             self._busy.pop(number, None)
             self._idle.pop(number, None)
+        self._is_adding = False
         for queue in queues:
-            if queue.number not in self._queues:
-                self._add(queue.number, queue.subscription_id)
+            if queue.number in self._queues:
+                continue
+            if len(self._queues) >= _UNPACED_QUEUES:
+                if self._budget.is_exhausted:
+                    self._is_adding = True
+                    self._budget.defer(self._run)
+                    return
+                self._budget.spend(_ADD_US)
+            self._add(queue.number, queue.subscription_id)
 
     def _add(self, number: int, subscription_id: str) -> None:
         settings = self._node.settings_of(subscription_id)
@@ -348,6 +396,8 @@ class Dispatcher:
             if leader.is_idle and number not in self._pending:
                 del self._busy[number]
                 self._idle[number] = self.local.store.machine.stable_offset
+                self._unpolled = len(self._idle)
+                self._ticks.request()
             else:
                 self._set_timer(leader, now)
         if not turns:

@@ -25,7 +25,7 @@ class QueueIdleMark:
         self._number = number
         self._term = local.store.leader_term
         self.is_set = self._since_ms is not None
-        self._is_outdated = False  # The queue was used after the mark was proposed.
+        self.is_outdated = False  # The queue was used after the mark was proposed.
         self._removal: asyncio.Future[object] | None = None
 
     @property
@@ -39,7 +39,7 @@ class QueueIdleMark:
 
     def update(self, idle_ms: int, *, after_ms: int) -> None:
         """Marks a queue that has been idle for `after_ms`, and retries a removal that failed."""
-        if self._is_outdated:
+        if self.is_outdated:
             self.remove()
         elif idle_ms >= after_ms and self._can_place:
             with suppress(RaftRefused):
@@ -49,13 +49,13 @@ class QueueIdleMark:
     async def place(self) -> int:
         """Returns a number that every leader repeats until the queue is used, or 0 if the machine
         version has no marks. Raises the errors of a proposal."""
-        if self._is_outdated:
+        if self.is_outdated:
             await self.record_use()
         if self._can_place:
             placed = self._propose(0)
             self.is_set = True
             await asyncio.shield(placed)
-        return 0 if self._is_outdated else max(0, self._since_ms or 0)
+        return 0 if self.is_outdated else max(0, self._since_ms or 0)
 
     def remove(self) -> None:
         """Notes a use without waiting."""
@@ -76,7 +76,7 @@ class QueueIdleMark:
         return is_known and not (self.is_set or store.is_correcting)
 
     def _propose_removal(self) -> asyncio.Future[object]:
-        self._is_outdated = True
+        self.is_outdated = True
         if self._removal is None:
             self._removal = self._propose(None)
             self._removal.add_done_callback(self._removal_ended)
@@ -85,7 +85,7 @@ class QueueIdleMark:
     def _removal_ended(self, future: asyncio.Future[object]) -> None:
         self._removal = None
         if not future.cancelled() and future.exception() is None:
-            self.is_set = self._is_outdated = False
+            self.is_set = self.is_outdated = False
 
     def _propose(self, idle_ms: int | None) -> asyncio.Future[object]:
         stamp = self._local.store.stamp()

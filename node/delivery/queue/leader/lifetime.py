@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
+from math import inf
 
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
@@ -49,6 +50,7 @@ class QueueLifetime(LeaderPart):
         self._mark = mark
         self._mark_after_ms = _FIRST_MARK_AFTER_MS
         self._idle_ms = self._inherited_idle_ms()  # None until the first tick after a use
+        self._counts_rest = False  # An expiry was running when the latest rest began.
         self._unused_at_offset = 0
         self._claimed_ms = self._arrivals_at_claim = 0
 
@@ -86,6 +88,33 @@ class QueueLifetime(LeaderPart):
             self.usage = self._next_usage(rules, elapsed_ms)
         return self.usage == Usage.ABANDONED
 
+    def rest(self) -> float:
+        """Begins a rest. Returns for how long the queue needs no tick, unless it changes."""
+        rules, self._counts_rest = self._settings().rules, False
+        if self.usage == Usage.ABANDONED:
+            return 0
+        if rules is None or not is_only_partition(self._store):
+            return inf
+        if self.usage == Usage.UNUSED or (rules.auto_delete and self._claimed_ms):
+            return 0
+        if not rules.idle_expiry_ms:
+            return inf
+        is_used = self.waiting_pulls or self._queue.leased_records
+        if is_used or self._idle_ms is None or self._mark.is_outdated:
+            return 0
+        next_ms, self._counts_rest = rules.idle_expiry_ms, True
+        if not self._mark.is_set:
+            next_ms = min(next_ms, self._mark_at_ms(rules.idle_expiry_ms))
+        return next_ms - self._idle_ms
+
+    def add_rest(self, rested_ms: int) -> None:
+        """Counts the time of the ticks that were left out, unless a use has ended the rest."""
+        if self._idle_ms is not None and self._counts_rest:
+            self._idle_ms += rested_ms
+
+    def _mark_at_ms(self, expiry_ms: int) -> int:
+        return max(min(self._mark_after_ms, expiry_ms // 4), _FIRST_MARK_AFTER_MS)
+
     def _next_usage(self, rules: QueueRules, elapsed_ms: int) -> Usage:
         if self.waiting_pulls or self._queue.leased_records:
             self.renew()
@@ -110,8 +139,7 @@ class QueueLifetime(LeaderPart):
         if elapsed_ms:
             self._idle_ms = 0 if self._idle_ms is None else self._idle_ms + elapsed_ms
             if rules.idle_expiry_ms:
-                after_ms = min(self._mark_after_ms, rules.idle_expiry_ms // 4)
-                self._mark.update(self._idle_ms, after_ms=max(after_ms, _FIRST_MARK_AFTER_MS))
+                self._mark.update(self._idle_ms, after_ms=self._mark_at_ms(rules.idle_expiry_ms))
                 if self._mark.is_set:
                     self._mark_after_ms = _MARK_AFTER_MS
         if rules.auto_delete and self._census.had_consumer and not self._claimed_ms:

@@ -103,11 +103,15 @@ class QueueLeader:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is urgent, because there is no consumer and no call awaits a result."""
+        """Whether nothing is urgent, not even a new record."""
         rules = self.settings().rules
+        return self.is_unused and (rules is None or not rules.is_watched)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether there is no consumer, and no call awaits a result."""
         return not (
             self.consumers
-            or (rules is not None and rules.is_watched)
             or self.supply.watchers
             or self.scheduler.targeting.has_callers
             or self.scheduler.targeting.is_searching

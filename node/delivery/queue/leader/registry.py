@@ -63,7 +63,9 @@ class DispatcherRegistry:
             self.growth_order,
             on_dead_letters,
             self._start_repair,
+            router.attention.stirred,
         )
+        self._run_ms = 0  # the sum of all ticks
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairs = KeyedTasks(tasks, "repair")  # by group and entry, or 0 for derived rows
@@ -143,24 +145,27 @@ class DispatcherRegistry:
         """Drives the timeouts of all queues led here. This creates dispatchers for queues without
         consumers too, because their sessions must end and their dead letters must move.
 
+        A tick visits only the partitions that something has stirred since the previous one.
         It calls `on_abandoned` on every tick for a declared queue that is to be deleted.
         """
-        catalog, policy_changes = self._router.catalog, 0
+        router = self._router
+        catalog, stirred = router.catalog, router.attention.stirred
+        version = policy_changes = 0
         async for elapsed_ms in every(_TICK_S):
-            consumed = self._router.consumed()
+            self._run_ms += elapsed_ms
+            for group_id in stirred:
+                if (known := self._dispatchers.get(group_id)) is not None and known.has_ended:
+                    del self._dispatchers[group_id]
+            # Any change of the catalog may affect the settings of any queue.
+            due = router.led_among(stirred) if version == catalog.version else router.consumed()
+            stirred.clear()
             # After a change of policies, the name of every queue has to be matched again.
-            has_changed, policy_changes = (
-                policy_changes != catalog.policy_changes,
-                catalog.policy_changes,
-            )
-            async for local in PacedItems(consumed, MATCHED_PER_TURN if has_changed else 1_000):
-                if len(local.store.machine.queues) and self._router.led_here(local.group_id):
-                    dispatcher = self._dispatcher(local)
-                    dispatcher.pass_time(elapsed_ms)
-                    for leader in dispatcher.abandoned(elapsed_ms):
+            per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
+            version, policy_changes = catalog.version, catalog.policy_changes
+            async for local in PacedItems(due, per_turn):
+                if len(local.store.machine.queues) and router.led_here(local.group_id):
+                    for leader in self._dispatcher(local).tick(elapsed_ms, self._run_ms):
                         on_abandoned(local, leader)
-            for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
-                del self._dispatchers[group_id]
 
     def _start_repair(self, local: LocalReplica, error: StorageError) -> None:
         """Runs one repair at a time for each fault, although every turn reports it again."""

@@ -42,6 +42,7 @@ from node.store.metadata.topics.model import (
     NUMBER_MAX,
     PARTITIONS_PER_TOPIC_MAX,
     PRODUCER_IDS_MAX,
+    QUEUES_PER_TOPIC_MAX,
     SETTINGS_BYTES_MAX,
     STREAMS_MAX,
     STREAMS_PER_TOPIC_MAX,
@@ -240,8 +241,10 @@ def subscription_limits(
             ("streams_per_topic", STREAMS_PER_TOPIC_MAX, of_topic),
             ("streams", STREAMS_MAX, total),
         ]
+    has_many = tables.counters.machine_version >= features.MANY_QUEUES
+    per_topic = QUEUES_PER_TOPIC_MAX if has_many else SUBSCRIPTIONS_PER_TOPIC_MAX
     return [
-        ("subscriptions_per_topic", SUBSCRIPTIONS_PER_TOPIC_MAX, of_topic),
+        ("subscriptions_per_topic", per_topic, of_topic),
         ("subscriptions", SUBSCRIPTIONS_MAX, total),
     ]
 

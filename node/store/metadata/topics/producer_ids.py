@@ -22,6 +22,10 @@ class ProducerIds:
         self._allocated_at_ms = 0
         self._lock = asyncio.Lock()
 
+    def discard_block(self) -> None:
+        """Makes the next id the highest so far. A crowded partition forgets even recent ids."""
+        self._next = self._end
+
     async def next(self, *, timeout_ms: int) -> int:
         """Returns an unused id. Raises ControllerUnavailable."""
         async with self._lock:

@@ -29,6 +29,7 @@ from node.partition.commands import (
     Trim,
 )
 from node.store.replica import codec
+from node.store.replica.attention import Attention
 from node.store.replica.store import PartitionStore, row_bytes, row_columns, row_features
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.engine import RocksEngine
@@ -76,7 +77,7 @@ class Node:
             clock_skew_ms_max=500,
             counters=self.counters,
             machine_version=features.MACHINE_VERSION,
-            consumed={},
+            attention=Attention(),
         )
         meta = self.checkpoints.meta()
         self.store.restore(meta, self.checkpoints.segments() if meta else ())

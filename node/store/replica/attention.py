@@ -1,0 +1,36 @@
+"""Lists the replicas that periodic tasks have to visit, so that idle ones cost them nothing."""
+
+from __future__ import annotations
+
+from node.partition.machine import PartitionMachine
+
+
+class Attention:
+    """Holds three sets of group ids, which all stores of a node keep current.
+
+    - `consumed` groups have a queue, a stream owner or a redrive.
+    - `supervised` groups have a stream owner or a redrive, which the leader must check regularly.
+    - `stirred` groups have queues that may need a tick. The task that ticks them empties the set.
+    """
+
+    def __init__(self) -> None:
+        self.consumed: dict[int, None] = {}
+        self.supervised: dict[int, None] = {}
+        self.stirred: dict[int, None] = {}
+
+    def note(self, group_id: int, machine: PartitionMachine, *, is_leader: bool) -> None:
+        """Must follow every change of a replica's state or leadership."""
+        if machine.positions.owners or machine.redrives.departing:
+            self.supervised[group_id] = self.consumed[group_id] = None
+        else:
+            self.supervised.pop(group_id, None)
+        if len(machine.queues):
+            self.consumed[group_id] = None
+            if is_leader:
+                self.stirred[group_id] = None
+        elif group_id not in self.supervised:
+            self.consumed.pop(group_id, None)
+
+    def forget(self, group_id: int) -> None:
+        self.consumed.pop(group_id, None)
+        self.supervised.pop(group_id, None)

@@ -1,0 +1,97 @@
+"""Checks that a crowded partition forgets idle producers, and never stores their repeats."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from cluster import features
+from node.partition import producers
+from node.partition.commands import (
+    Append,
+    Appended,
+    Configure,
+    ProducerSequence,
+    Reason,
+    SequenceRules,
+)
+from node.store.replica import codec, store
+from tests.simulation.api.adapters import api_of, simulate
+from tests.simulation.api.test_publisher import create, reasons, send
+
+KAFKA = 1 + 256
+
+
+@pytest.fixture(autouse=True)
+def small_table(monkeypatch):
+    monkeypatch.setattr(producers, "PRODUCERS_MAX", 5)
+    monkeypatch.setattr(store, "_CROWDED_PRODUCERS", 3)
+
+
+async def produce(local, producer_id):
+    rules = SequenceRules.RESUMING if producer_id == KAFKA else SequenceRules.OPENED
+    append = Append(local.store.stamp(), b"batch", 1)
+    append.producer = ProducerSequence(producer_id, 1, 0, rules)
+    return await local.group.propose(codec.encode(append), expected_term=local.group.term)
+
+
+@pytest.mark.parametrize("version", [features.CROWDED_PRODUCERS - 1, features.CROWDED_PRODUCERS])
+def test_the_producers_that_were_idle_longest_make_room(version):
+    def prepare(cluster):
+        cluster.nodes[1].machine_version_max = version
+
+    async def scenario(cluster):
+        (group_id,) = (await create(cluster)).group_ids
+        local = cluster.leader(group_id)
+        ids = [KAFKA + 256 * number for number in range(6)]  # These share a bucket.
+        for producer_id in ids[:5]:
+            await produce(local, producer_id)
+            await asyncio.sleep(1)
+        await asyncio.sleep(50)
+        assert (await produce(local, ids[5])).reason is Reason.QUOTA
+        await cluster.nodes[1].broker.cluster.checkpoint(local.group, lambda: None)
+        await cluster.nodes[1].crash()
+        cluster.nodes[1].start()
+        await asyncio.sleep(80)
+        local = cluster.leader(group_id)
+        replies = [await produce(local, producer_id) for producer_id in ids]
+        outcomes = [one.duplicate if isinstance(one, Appended) else one.reason for one in replies]
+        if version < features.CROWDED_PRODUCERS:
+            assert outcomes == [*[True] * 5, Reason.QUOTA]
+        else:
+            assert outcomes == [True, *[Reason.PRODUCER_EXPIRED] * 2, True, True, False]
+
+    simulate(scenario, nodes=1, prepare=prepare)
+
+
+@pytest.mark.longer
+def test_a_node_whose_block_of_ids_is_older_than_a_forgotten_id_can_publish(monkeypatch):
+    monkeypatch.setattr(store, "_CROWDED_PRODUCERS", 0)
+
+    async def scenario(cluster):
+        (group_id,) = (await create(cluster)).group_ids
+        apis = [api_of(cluster, node_id) for node_id in cluster.nodes]
+        assert reasons([await send(api) for api in apis]) == ["OK"] * 3
+        local = cluster.leader(group_id)
+        await asyncio.sleep(70)
+        assert local.store.machine.producers.highest_expired_id > 1_000
+        assert reasons([await send(api) for api in apis]) == ["OK"] * 3
+
+    simulate(scenario)
+
+
+@pytest.mark.longer
+def test_a_producer_expires_in_a_partition_that_is_otherwise_quiet():
+    async def scenario(cluster):
+        (group_id,) = (await create(cluster)).group_ids
+        local = cluster.leader(group_id)
+        settings = replace(local.store.machine.settings, producer_expiry_ms=100_000, version=99)
+        command = Configure(local.store.stamp(), settings)
+        await local.group.propose(codec.encode(command), expected_term=local.group.term)
+        await produce(local, 1)
+        await asyncio.sleep(95)
+        assert local.store.machine.producers.count == 1
+        await asyncio.sleep(95)
+        assert local.store.machine.producers.count == 0
+
+    simulate(scenario, nodes=1)
