@@ -143,7 +143,8 @@ class LeaderMaintenance:
             found.drop_inputs, found.fruitless_drop_scans = inputs, 0
         if found.fruitless_drop_scans < _DROP_SCANS:
             command = store.due_drop(self._is_deleted)
-            found.fruitless_drop_scans = 0 if command else found.fruitless_drop_scans + 1
+            scans = 1 if any(sizes) else _DROP_SCANS  # Every call covers all queues.
+            found.fruitless_drop_scans = 0 if command else found.fruitless_drop_scans + scans
             self._propose(local, command)
 
     def _trim(self, local: LocalReplica, settings: TopicSettings) -> None:
