@@ -92,12 +92,16 @@ def test_a_table_without_its_index_keeps_its_blocks(crashed, directory):
 
 @pytest.mark.parametrize("kind", ["table", "blob", "wal"])
 def test_a_destroyed_sector_costs_its_block(crashed, directory, kind):
-    path = max(directory.glob(file_damage.KINDS[kind]), key=lambda path: path.stat().st_size)
-    content = bytearray(path.read_bytes())
-    for at in range(len(content) // 8, len(content) - 512, len(content) // 8):
-        content[at : at + 512] = bytes(512)
-    path.write_bytes(content[: path.stat().st_size])
-    rows, findings, lost_batches = salvaged(directory)
+    paths = sorted(directory.glob(file_damage.KINDS[kind]), key=lambda path: -path.stat().st_size)
+    # The timing of RocksDB's compactions decides whether a file still has current values.
+    for path in paths:
+        content = bytearray(path.read_bytes())
+        for at in range(len(content) // 8, len(content) - 512, len(content) // 8):
+            content[at : at + 512] = bytes(512)
+        path.write_bytes(content)
+        rows, findings, lost_batches = salvaged(directory)
+        if crashed[1].items() - rows.items():
+            break
     assert 0 < len(crashed[1].items() - rows.items()) < len(crashed[1]) / 4
     assert findings or lost_batches
 
