@@ -56,9 +56,10 @@ class EffectiveSettings(NamedTuple):
 
 
 def _policy_names(response: pb.GetEffectiveSettingsResponse) -> dict[pb.SettingSource, str]:
+    policy, operator_policy = shown(response.policy_name), shown(response.operator_policy_name)
     return {
-        pb.SETTING_SOURCE_POLICY: f"policy {shown(response.policy_name)}",
-        pb.SETTING_SOURCE_OPERATOR_POLICY: f"operator policy {shown(response.operator_policy_name)}",
+        pb.SETTING_SOURCE_POLICY: f"policy {policy}",
+        pb.SETTING_SOURCE_OPERATOR_POLICY: f"operator policy {operator_policy}",
     }
 
 

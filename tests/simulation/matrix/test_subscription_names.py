@@ -1,6 +1,5 @@
 """Tests the name TOPIC::SUBSCRIPTION, which turns any queue subscription into a named queue."""
 
-
 from node.api.context import RequestContext
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest

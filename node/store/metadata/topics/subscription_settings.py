@@ -315,8 +315,8 @@ def queue_settings(settings: bytes) -> QueueSettings:
     if not config.HasField("declared"):
         return QueueSettings(**values)
     declared = effective_config(config)
-    settings = QueueSettings(**values, rules=_rules_of(declared), is_declared=True)
-    return with_ack_timeout(settings, declared.ack_timeout_ms)
+    parsed = QueueSettings(**values, rules=_rules_of(declared), is_declared=True)
+    return with_ack_timeout(parsed, declared.ack_timeout_ms)
 
 
 def with_ack_timeout(settings: QueueSettings, timeout_ms: int) -> QueueSettings:
