@@ -23,6 +23,7 @@ from quorumq.records import (
     decompressed,
     deliver_at_ms,
     expires_at_ms,
+    record_of,
 )
 from quorumq.v1 import columns_pb2, records_pb2
 
@@ -190,24 +191,9 @@ def single_record(topic: str, delivery: columns_pb2.OpaqueDelivery) -> Record | 
     batch = _parse(records_pb2.RecordBatch, delivery.batch)
     if batch.record_count != 1 or batch.offset_deltas or len(records := batch.records.records) != 1:
         return None
-    record = records[0]
-    has, headers = record.HasField, record.headers
-    return _record(
-        (
-            topic,
-            delivery.partition,
-            offset,
-            record.key if has("key") else None,
-            record.value if has("value") else None,
-            tuple(map(decoded_header, headers)) if headers else (),
-            record.timestamp_ms if has("timestamp_ms") else append_time_ms,
-            append_time_ms,
-            record.subject,
-            record.priority,
-            record.dedup_id,
-            deliver_at_ms(record, append_time_ms),
-            expires_at_ms(record, append_time_ms),
-        )
+    partition = delivery.partition
+    return record_of(
+        records[0], topic=topic, partition=partition, offset=offset, append_time_ms=append_time_ms
     )
 
 
