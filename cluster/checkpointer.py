@@ -16,6 +16,7 @@ from heapq import nlargest
 from cluster.group import OF_ONE_GROUP, Group
 from cluster.host_options import HostOptions
 from cluster.interfaces import Engine
+from cluster.pages import PAGE
 from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
@@ -26,6 +27,7 @@ _SWEEP_INTERVAL_TICKS = 20  # the minimum even for few groups, since a visit may
 _REPLAY_CHECK_TICKS = 10  # between estimates of a restart's replay work
 CHECKPOINTS_AT_ONCE = 50  # started after one such estimate
 SLICE_BYTES = 1 << 20  # a batch is written when it reaches this size
+_PAGE_BYTES, _PAGE_SLICE_BYTES = 512, 32 << 10  # Dozens of small pages make one step.
 _PRESSURE_PAUSE_S = 0.02
 
 
@@ -53,6 +55,7 @@ class Checkpointer:
         due = (
             group.entries_since_checkpoint >= self._options.checkpoint_entries_max
             or group.bytes_since_checkpoint >= self._options.checkpoint_bytes_max
+            or group.snapshots.is_checkpoint_requested
         )
         if due:
             self.begin(group)
@@ -140,19 +143,31 @@ class Checkpointer:
     async def _write(self, group: Group) -> None:
         """Builds and writes a checkpoint. The task runs between turns, when the machine and the
         core are always at the same index."""
+        # Frequent checkpoints must not shorten the log from which a restarted replica catches up.
+        is_early = group.snapshots.is_checkpoint_requested
+        kept_entries = self._options.checkpoint_entries_max if is_early else 0
         meta, frozen = group.freeze()
-        batch, size = self._engine.new_batch(), 0
+        group.snapshots.is_checkpoint_requested = False
+        batch, size, page_bytes = self._engine.new_batch(), 0, 0
         group.snapshots.abandon(batch)
         for name, data in frozen.changed_segments():
             group.snapshots.stage(batch, [(name, data)])
-            size += len(data or b"")
+            if name.startswith(PAGE):
+                page_bytes += len(data or b"") + _PAGE_BYTES
+                if page_bytes < _PAGE_SLICE_BYTES:
+                    continue
+            else:
+                size += len(data or b"")
+            page_bytes = 0
             if size >= SLICE_BYTES:
                 self._engine.write(batch)
                 batch, size = self._engine.new_batch(), 0
             await yield_until_writable(self._engine)
             if group.failure is not None:
                 return  # the replica may have been deleted, so nothing more may be written
-        group.put_checkpoint(batch, meta, tail_bytes_max=self._options.tail_bytes_max)
+        group.put_checkpoint(
+            batch, meta, tail_bytes_max=self._options.tail_bytes_max, kept_entries=kept_entries
+        )
         self._engine.write(batch)
         await self._delete_finished(group)
 

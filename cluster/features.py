@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 17
+MACHINE_VERSION: Final = 18
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -91,3 +91,5 @@ GRANT_TERMS: Final = 17  # Leases with a priority or an expiry, and reads, can f
 MANY_QUEUES: Final = 17  # A topic can have more queue subscriptions.
 CROWDED_PRODUCERS: Final = 17  # A full table forgets the producers that have been idle longest.
 KEY_EXPIRY: Final = 17  # A Redis stream can have a deadline.
+
+SHARED_GROUPS: Final = 18  # Many topics can share a Raft group.

@@ -502,11 +502,14 @@ class Group:
         meta: CheckpointMeta,
         *,
         tail_bytes_max: int,
+        kept_entries: int = 0,
     ) -> None:
         """Activates the staged checkpoint, compacts the log and deletes trimmed entries, in one
-        batch. The log keeps the entries after the previous checkpoint, up to `tail_bytes_max`."""
+        batch. The log keeps the entries after the previous checkpoint and the last `kept_entries`,
+        up to `tail_bytes_max`."""
         self.snapshots.put(batch, meta)
-        keep_from = max(self.checkpoint_index, self._tail_start(tail_bytes_max) - 1)
+        keep_from = min(self.checkpoint_index, meta.index - kept_entries)
+        keep_from = max(keep_from, self._tail_start(tail_bytes_max) - 1)
         keep_from = min(keep_from, meta.index, *self.pinned)
         if keep_from >= self.log.first_index:
             self.log.compact(batch, keep_from)

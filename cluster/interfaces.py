@@ -20,6 +20,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from dataclasses import dataclass
 from typing import Protocol
 
+from cluster.pages import PageStore
+
 # Implementations import the Raft types that appear in these interfaces from here.
 from cluster.raft.configuration import Configuration as Configuration
 from cluster.raft.errors import Compacted as Compacted
@@ -273,12 +275,12 @@ class LogStore(Protocol):
         """Deletes the written log, history and staged entries when the replica is removed."""
 
 
-class SnapshotStore(Protocol):
+class SnapshotStore(PageStore, Protocol):
     """The durable checkpoint of one group: a metadata row and named segments of machine state.
 
     `stage` writes the next checkpoint in any number of batches, and `put` or `replace` activates it
     atomically. A reader, or recovery after a crash, sees either the old checkpoint or the complete
-    new one.
+    new one. A name that begins with PAGE is that of a page (pages.py), which `segments` omits.
     """
 
     def meta(self, reader: EngineReader | None = None) -> CheckpointMeta | None: ...
@@ -287,6 +289,12 @@ class SnapshotStore(Protocol):
 
     def stage(self, batch: WriteBatch, changed: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Adds segments to the next checkpoint. A value of None deletes the segment."""
+
+    def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
+        """Adds the results of another replica's `segments` and `pages`, for `replace`."""
+
+    def pages(self, reader: EngineReader) -> Iterator[tuple[bytes, bytes]]:
+        """Yields all pages as they are stored. Raises CorruptRow."""
 
     def staged(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the staged segments whose batches have been written. Raises CorruptRow."""

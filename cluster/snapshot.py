@@ -15,7 +15,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 
 from cluster.checkpointer import yield_until_writable
 from cluster.group import OF_ONE_GROUP, Group
@@ -31,6 +31,7 @@ from cluster.interfaces import (
     Transport,
     WriteBatch,
 )
+from cluster.pages import PAGE
 from cluster.peer_server import closing
 from cluster.raft.messages import Entry, InstallSnapshot
 from cluster.tasks import TaskGroup
@@ -41,6 +42,7 @@ _SLICE_S = 0.005  # time spent reading entries before yielding to the event loop
 _FULL_PAUSE_S = 1.0  # between checks whether a full disk has space again
 # Rows are read ahead, because an entry read between two rows forces a new seek.
 _ROWS_PER_READ = 256
+_SEGMENT_BYTES = 256  # the fixed cost of a segment in a chunk, since pages are many and small
 
 
 class CatchUpServer:
@@ -141,9 +143,10 @@ class CatchUpServer:
         part: list[tuple[bytes, bytes]] = []
         size = 0
         try:
-            for name, data in group.snapshots.segments(snapshot):
+            snapshots = group.snapshots
+            for name, data in chain(snapshots.segments(snapshot), snapshots.pages(snapshot)):
                 part.append((name, data))
-                size += len(data)
+                size += len(data) + _SEGMENT_BYTES
                 if size >= self._chunk_bytes:
                     yield CatchUpChunk(segments=part)
                     part, size = [], 0
@@ -272,7 +275,8 @@ class CatchUpFetcher:
         """Writes a chunk to the staging area. Raises PeerError if the disk cannot take it."""
         if chunk.entries and self._engine.pressure >= 1.0:
             raise PeerError("BUSY", "the disk here is behind")
-        if chunk.entries and not self._has_room(group.group_id):
+        has_pages = chunk.segments and chunk.segments[-1][0].startswith(PAGE)
+        if (chunk.entries or has_pages) and not self._has_room(group.group_id):
             raise PeerError("BUSY", "the disk here is nearly full; it goes on when there is room")
         batch = self._engine.new_batch()
         if chunk.meta is not None:
@@ -282,7 +286,7 @@ class CatchUpFetcher:
             # Before `stage`, whose in-memory state a failure here would not undo.
             self._put_rows(group, batch, chunk.rows)
             group.log.stage(batch, chunk.entries)
-        group.snapshots.stage(batch, chunk.segments)
+        group.snapshots.stage_fetched(batch, chunk.segments)
         self._engine.write(batch)
 
     def _put_rows(

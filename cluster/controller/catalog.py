@@ -73,6 +73,7 @@ class Catalog(Tables):
 
     def restore(self, rows: Iterable[Any]) -> None:
         """Replaces all rows. Afterwards nothing is dirty and no changes are pending."""
+        self.pages.reset()
         self._clear()
         for row in rows:
             self._tables[type(row)].load(row)

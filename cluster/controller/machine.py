@@ -20,18 +20,18 @@ LeadershipListener = Callable[[int, bool], None]
 class FrozenCatalog:
     """The changed rows as of `applied_index`, serialized as the iterator advances."""
 
-    def __init__(
-        self, applied_index: int, segments: list[tuple[bytes, list[Any]]], codec: Codec
-    ) -> None:
+    def __init__(self, applied_index: int, catalog: Catalog, codec: Codec) -> None:
         self.applied_index = applied_index
         # The checkpoint holds the whole catalog, so no applied entry is needed any more.
         self.live_index = applied_index + 1
-        self._segments = segments
+        self._segments = catalog.take_segments()
+        self._pages = catalog.pages.freeze()
         self._codec = codec
 
     def changed_segments(self) -> Iterator[tuple[bytes, bytes | None]]:
         for name, rows in self._segments:
             yield name, self._codec.encode_segment(rows) if rows else None
+        yield from self._pages
 
 
 class CatalogMachine:
@@ -44,6 +44,8 @@ class CatalogMachine:
     def __init__(self, catalog: Catalog, codec: Codec) -> None:
         self.catalog = catalog
         self.codec = codec
+        catalog.pages.encode = lambda row: codec.encode_segment((row,))
+        catalog.decode_page = lambda data: codec.decode_segment(data)[0]
         self.applied_index = self._applied_term = 0
         self.is_leader = False
         self.term = 0
@@ -74,7 +76,7 @@ class CatalogMachine:
         return replies
 
     def freeze(self) -> FrozenCatalog:
-        return FrozenCatalog(self.applied_index, self.catalog.take_segments(), self.codec)
+        return FrozenCatalog(self.applied_index, self.catalog, self.codec)
 
     def mark_all_changed(self) -> None:
         for table in self.catalog.tables():

@@ -6,7 +6,7 @@ the owners of groups there.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -25,6 +25,7 @@ from cluster.controller.model import (
     Replica,
 )
 from cluster.controller.table import Table
+from cluster.pages import Pages
 
 Row = TypeVar("Row")
 
@@ -51,6 +52,8 @@ class Tables:
     the row's type."""
 
     def __init__(self) -> None:
+        self.pages = Pages()  # for the rows of a subclass that are too many for memory
+        self.decode_page: Callable[[bytes], Any] = bytes
         self._clear()
 
     def _clear(self) -> None:

@@ -173,7 +173,7 @@ class IdleSubscriptions:
     def _observe(self, clock: _Clock, digest: bytes, wall_ms: int) -> IdleMark:
         """Applies the result of a poll. Returns the mark that the catalog should have."""
         number, last = clock.row.number, clock.mark
-        stored = self._catalog.idle_marks.get(number)
+        stored = self._catalog.idle_mark(number)
         if last is None and stored and stored.digest == digest and stored.since_ms <= wall_ms:
             clock.mark, clock.is_inherited = stored, True
             clock.idle_from_ms = self._now_ms - (wall_ms - stored.since_ms)
@@ -203,7 +203,7 @@ class IdleSubscriptions:
         return not left_ms
 
     def _is_news(self, mark: IdleMark, row: Subscription) -> bool:
-        stored = self._catalog.idle_marks.get(row.number)
+        stored = self._catalog.idle_mark(row.number)
         if not mark.digest:
             return stored is not None
         is_enabled = self._catalog.counters.machine_version >= features.IDLE_MARKS

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
-from math import ceil
+from math import ceil, inf
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 _PARTITIONS_PER_YIELD = 32
 _TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
 _EVICTION_SCANS = 16  # So many calls of `due_eviction` cover all producers.
+_HELD_BACK_MS_MIN = 10_000
 _DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
 
 
@@ -122,6 +123,25 @@ class LeaderMaintenance:
         quiet_ms = store.time_to_expiry_ms() if is_done and not may_trim else 0
         found.quiet_state, found.has_proposed = self._state(local), False
         found.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
+
+    def time_to_work_ms(self, local: LocalReplica) -> float:
+        """Proposes what is due in an instance, and returns for how long it may then be unloaded.
+        Idle producers need no wake-up, since they expire at the next load. Raises CorruptRow."""
+        machine = local.store.machine
+        if machine.transactions.open or local.group_id in self._replicas.attention.supervised:
+            return 0
+        if (settings := maintained_settings(self._catalog, local.topic)) is None:
+            return inf
+        self.look_at(local)
+        if self._findings[local.group_id].fruitless_drop_scans < _DROP_SCANS:
+            return 0
+        if local.store.is_trim_partial or local.store.is_correcting:
+            return 0
+        if not settings.retention_ms:
+            return inf
+        left_ms = local.store.time_to_retention_ms(settings.retention_ms)
+        # Something holds back an overdue batch, so the pauses grow with its age.
+        return left_ms if left_ms > 0 else max(-left_ms, _HELD_BACK_MS_MIN)
 
     def _is_quiet(self, local: LocalReplica, now: float) -> bool:
         found = self._findings.get(local.group_id)

@@ -55,11 +55,12 @@ class AdminTopics:
         call: Call,
         *,
         amend: Callable[[t.CreateTopic], t.CreateTopic] = lambda command: command,
+        prefers_shared: bool = False,
     ) -> pb.CreateTopicResponse:
         """`amend` adds to the command what the request cannot express."""
 
         def make() -> t.CreateTopic:
-            return amend(self.create_command(name, config))
+            return amend(self.create_command(name, config, prefers_shared=prefers_shared))
 
         deadline = Deadline.of(call)
         name, config = full_name(request.name), request.config
@@ -100,13 +101,27 @@ class AdminTopics:
         return ""
 
     def create_command(
-        self, name: str, config: pb.TopicConfig, queue: Subject | None = None
+        self,
+        name: str,
+        config: pb.TopicConfig,
+        queue: Subject | None = None,
+        *,
+        prefers_shared: bool = False,
     ) -> t.CreateTopic:
         """`queue` is the one for which the topic is created. Raises NOT_ENOUGH_NODES."""
         partitions = config.partitions if config.HasField("partitions") else 1
         subject = queue or named_subject(name, ResourceKind.TOPIC)
         by_policy = policy_factor(self._access.catalog, subject)
         factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
+        catalog = self._access.catalog
+        is_shared = (
+            config.placement == pb.PLACEMENT_SHARED if config.placement else prefers_shared
+        ) and (
+            catalog.counters.machine_version >= features.SHARED_GROUPS
+            and partitions == 1
+            and not config.compaction
+            and max(config.replication_factor, by_policy) in (0, catalog.shared.factor)
+        )
         pending = 0 if by_policy else _pending_default(config, factor)
         rotation = self._access.catalog.numbers.next_topic
         assignment = assign_replicas(self._cluster, partitions, factor, rotation)
@@ -116,6 +131,8 @@ class AdminTopics:
             replication_factor=factor,
             settings=_settings(config, self._feature_level, pending),
             assignment=assignment,
+            is_shared=is_shared,
+            group_settings=_settings(pb.TopicConfig(), 1, pending) if is_shared else b"",
         )
 
     def _preview(self, command: t.CreateTopic) -> pb.TopicInfo:
@@ -311,6 +328,8 @@ def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int)
     for name in ("replication_factor", "feature_level"):
         if not config.HasField(name):
             setattr(asked, name, getattr(there, name))
+    asked.ClearField("placement")
+    there.ClearField("placement")
     if asked.replication_factor < there.replication_factor <= by_policy:
         asked.replication_factor = there.replication_factor  # The policy has raised it.
     refuse_others(f"topic {topic.name}", asked=asked, there=there)
@@ -333,6 +352,7 @@ def _settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes
     kept = pb.TopicConfig()
     kept.CopyFrom(config)
     kept.ClearField("partitions")
+    kept.ClearField("placement")
     kept.ClearField("replication_factor")
     if pending:
         kept.replication_factor = pending

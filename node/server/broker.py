@@ -6,7 +6,9 @@ The disk, network and clock come from a Platform: a real one in node.py, or the 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from cluster.api import Bootstrap, CatalogMachine, Cluster, ClusterOptions, Platform
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
@@ -19,12 +21,16 @@ from node.log.maintenance import LeaderMaintenance
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.shared.model import instance_id
+from node.store.metadata.topics.model import SHARED_TOPIC
 from node.store.replica.attention import Attention
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
 from node.store.replica.time_corrector import TimeCorrector
 from node.store.replica.uptime import Uptime
+from node.store.shared.keeper import SharedKeepers
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.reclaim import Reclaimer, ReclaimOptions
@@ -85,6 +91,8 @@ class Broker:
         self.maintenance = LeaderMaintenance(
             self.replicas, catalog, damaged=self._repair, interval_ms=options.retention_interval_ms
         )
+        self.router.instances.rests.append(self.maintenance.time_to_work_ms)
+        SharedKeepers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
 
     async def start(self) -> None:
         """Returns when this node belongs to a cluster. Its groups elect their leaders
@@ -122,20 +130,28 @@ class Broker:
         await self.hand_over_leaderships(within_s=grace_s)
         await self._tasks.cancel_and_wait()
         await self.cluster.stop()
+        self.router.instances.close()
 
     def _repair(self, local: LocalReplica, error: StorageError) -> None:
         logger.warning("group %d: %s", local.group_id, error)
         self._tasks.start(self.router.repair(local, error), name=f"repair-{local.group_id}")
 
     def _controller_storage(self) -> tuple[LogStore, SnapshotStore]:
-        return (
-            RaftLog(self.engine, CONTROLLER_GROUP_ID, self._tail_budget),
-            CheckpointStore(self.engine, CONTROLLER_GROUP_ID),
-        )
+        log = RaftLog(self.engine, CONTROLLER_GROUP_ID, self._tail_budget)
+        failed = self.cluster.platform.failed
+        checkpoints = CheckpointStore(self.engine, CONTROLLER_GROUP_ID, failed)
+        self.catalog.pages.attach(checkpoints)
+        return log, checkpoints
 
-    def _new_store(self, row: CatalogGroup, log: RaftLog, attention: Attention) -> PartitionStore:
+    def _new_store(
+        self, row: CatalogGroup, log: RaftLog, checkpoints: CheckpointStore, attention: Attention
+    ) -> PartitionStore:
         topic = self.catalog.topic(row.owner)
-        return PartitionStore(
+        new_store: Callable[..., PartitionStore] = PartitionStore
+        if topic is not None and topic.name == SHARED_TOPIC:
+            id_of = partial(instance_id, slot=row.partition)
+            new_store = partial(SharedStore, checkpoints=checkpoints, id_of=id_of)
+        return new_store(
             group_id=row.group_id,
             machine_version=row.machine_version,
             attention=attention,

@@ -373,10 +373,16 @@ class SimCluster:
         leaders = [
             local
             for broker in self.brokers()
-            if (local := broker.replicas.get(group_id)) is not None and local.group.is_leader
+            if (local := _replica(broker, group_id, of_leader=True)) and local.group.is_leader
         ]
         return max(leaders, key=lambda local: local.group.term, default=None)
 
     def replicas(self, group_id: int) -> list[LocalReplica]:
-        found = [broker.replicas.get(group_id) for broker in self.brokers()]
+        found = [_replica(broker, group_id) for broker in self.brokers()]
         return [local for local in found if local is not None]
+
+
+def _replica(broker: Broker, group_id: int, *, of_leader: bool = False) -> LocalReplica | None:
+    """Loads an instance of a shared group, with `of_leader` only where that group is led."""
+    led = broker.router.led_here(group_id) if of_leader else broker.router.local(group_id)
+    return led or broker.replicas.get(group_id)

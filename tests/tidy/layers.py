@@ -27,7 +27,7 @@ PUBLIC = _each("node", "__main__ config console demo local_cluster local_node te
 _TLS = _each("cluster", "peer_tls tls_stream")
 # The part of cluster/ that node/ may use. It excludes Raft and the host.
 _CLUSTER_API = (
-    *_each("cluster", "api features interfaces tasks worker_address worker_names"),
+    *_each("cluster", "api features interfaces pages tasks worker_address worker_names"),
     *_each("cluster.controller", "catalog commands model plan"),
 )
 _CONTROLLER_MACHINE = _each(
@@ -38,15 +38,16 @@ _CONTROLLER_MACHINE = _each(
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
-    "topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
+    "shared topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
 )
 
 # Deterministic code imports only what is listed here, and nothing of IMPURE.
 PURE = {
     ("cluster.raft",): (),
     ("cluster.features",): (),
-    _CONTROLLER_MACHINE: ("cluster.raft", "cluster.features"),
-    _CATALOG_MACHINE: (*_CONTROLLER_MACHINE, "cluster.features"),
+    ("cluster.pages",): (),
+    _CONTROLLER_MACHINE: ("cluster.raft", "cluster.features", "cluster.pages"),
+    _CATALOG_MACHINE: (*_CONTROLLER_MACHINE, "cluster.features", "cluster.pages"),
     ("node.partition",): ("cluster.features",),
     ("jepsen.checkers",): ("jepsen.history",),
 }

@@ -63,6 +63,7 @@ class TopicDefinitions:
             pb.CreateTopicRequest(name=request.name),
             call,
             amend=lambda command: replace(command, settings=command.settings + mark),
+            prefers_shared=True,
         )
 
     async def ensure_streams(self) -> None:

@@ -67,7 +67,7 @@ class LeaderSampler:
                 continue  # The leadership has moved while the event loop ran.
             reported.append(local)
             share.partitions.append(local.partition)
-            if self._cluster.replicas_at_work(local.group) < topic.replication_factor:
+            if self._cluster.replicas_at_work(local.raft) < topic.replication_factor:
                 sums.under_replicated_partitions += 1
             if local.store.machine.next_offset:
                 sums.appended_records += local.store.machine.next_offset

@@ -55,7 +55,7 @@ class PartitionViews:
         self, local: LocalReplica, request: pb.DescribeTopicRequest
     ) -> pb.PartitionDescription:
         await local.group.read_index()
-        group, store, machine = local.group, local.store, local.store.machine
+        group, store, machine = local.raft, local.store, local.store.machine
         oldest_id_ms = machine.dedup.oldest_log_time_ms
         return pb.PartitionDescription(
             partition=local.partition,
@@ -121,7 +121,7 @@ class PartitionViews:
         if is_trimmed or is_compacted or not machine.redrives.present(offset, 1):
             cause = "trimmed" if is_trimmed else "redriven or purged"
             if is_compacted:
-                group = self._router.catalog.group(local.group.group_id)
+                group = self._router.catalog.host_group(local.group.group_id)
                 cause = _removal(machine, was_recovered=bool(group and group.recovered_at_ms))
             raise refusal("RECORD_NOT_FOUND", f"record {offset} was {cause}")
         row, place = found[0].row, offset - found[0].row.base_offset

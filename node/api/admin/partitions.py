@@ -57,7 +57,7 @@ class AdminPartitions:
         answers = await self._router.ask_all(group_ids, self._views.describe, nothing, within)
         partitions = []
         for partition, answer in zip(chosen, answers, strict=True):
-            group = self._access.catalog.group(topic.group_ids[partition])
+            group = self._access.catalog.host_group(topic.group_ids[partition])
             if isinstance(answer, RequestRefused):
                 replicas = self._replicas_of(group) if group else ()
                 answer = pb.PartitionDescription(

@@ -80,7 +80,7 @@ class NamespaceUsage:
         return shares
 
     def _share_of(self, group_id: int) -> int:
-        local, group = self._router.local(group_id), self._catalog.group(group_id)
+        local, group = self._router.local(group_id), self._catalog.host_group(group_id)
         if local is None or group is None:
             return 0
         try:

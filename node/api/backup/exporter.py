@@ -310,12 +310,12 @@ def _add_gap(page: pb.BackupBatches, first: int, end: int, append_time_ms: int) 
 def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:
     if snapshot is None:
         return local.store.batch(row)
-    entry = local.log.entry(row.entry_index, snapshot)
-    if entry is None:
+    data = local.store.command_data(row, snapshot)
+    if data is None:
         if local.store.machine.compacted.skip(row.base_offset) >= row.next_offset:
             return b""  # a checkpoint may delete the entry before the sweep deletes its row
         raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
-    return stored_batch(row, entry.data)
+    return stored_batch(row, data)
 
 
 def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:

@@ -122,7 +122,7 @@ def without_oldest_deaths(record: bytes) -> bytes:
 def numbered_by(router: PartitionRouter, local: LocalReplica, topic: Topic) -> str:
     """Returns the id under which destinations deduplicate this partition's letters. It changes with
     a forced recovery, after which the partition may reuse numbers."""
-    group = router.catalog.group(local.group_id)
+    group = router.catalog.host_group(local.group_id)
     recovered_at_ms = 0 if group is None else group.recovered_at_ms
     return f"{topic.topic_id} since {recovered_at_ms}" if recovered_at_ms else topic.topic_id
 

@@ -24,8 +24,8 @@ from quorumq.v1 import records_pb2
 
 def append_of(local: LocalReplica, row: RecordRow) -> Append | None:
     """Returns the command that stored a batch, or None if its log entry holds something else."""
-    entry = local.log.entry(row.entry_index)
-    command = None if entry is None else codec.decode(memoryview(entry.data))
+    data = local.store.command_data(row)
+    command = None if data is None else codec.decode(memoryview(data))
     return command if isinstance(command, Append) else None
 
 

@@ -48,6 +48,8 @@ class AddedSubscriptions:
         await self._router.ask_all(group_ids, self._open, own.OpenAddedRequest(), deadline)
 
     def _leader_changed(self, group_id: int) -> None:
+        if self._router.instances.host(group_id) is not None:
+            return  # A shared topic has one partition.
         local = self._router.local(group_id)
         if local is None or not local.group.elected_term:
             return

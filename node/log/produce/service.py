@@ -76,7 +76,7 @@ class ProduceService:
             "inflight_bytes_max", limits.node_bytes_max, retry_s=THROTTLE_RETRY_MS / 1000
         )
         self._sessions: dict[ProduceSession, None] = {}
-        node.router.watch_leaders(self._leadership_changed)
+        node.router.watch_leaders(self._leadership_changed, self._queues.keys)
 
     # --- services --------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from math import inf
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -54,7 +55,8 @@ class StreamExpiry:
         self._removing: set[int] = set()
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
         router.guard(("entries.", "pending."), self._refuse_if_due)
-        router.watch_leaders(self._review)
+        router.watch_led(self._review)
+        router.instances.rests.append(_time_to_deadline_ms)
         for local in router.led():
             self._review(local.group_id)
 
@@ -107,7 +109,8 @@ class StreamExpiry:
         """Sets or cancels the stream's timer, or begins its removal."""
         if (timer := self._timers.pop(group_id, None)) is not None:
             timer.cancel()
-        if (local := self._router.led_here(group_id)) is None or group_id in self._removing:
+        local = self._router.led_here(group_id, loads=False)
+        if local is None or group_id in self._removing:
             return
         store = local.store
         if self._router.catalog.is_hidden(local.topic):  # A restore may bring a deadline.
@@ -169,6 +172,13 @@ async def _propose(local: LocalReplica, change: pb.EntryChange) -> pb.EntryResul
         raise LeaderNotReady(str(error)) from error
     assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of the deadline"
     return pb.EntryResult.FromString(reply.result)
+
+
+def _time_to_deadline_ms(local: LocalReplica) -> float:
+    deadline_ms = local.store.machine.entries.expiry.earliest_ms
+    if deadline_ms == NEVER:
+        return inf
+    return 0 if _is_due(local) else deadline_ms - local.store.confirmed_ms()
 
 
 def _is_due(local: LocalReplica) -> bool:

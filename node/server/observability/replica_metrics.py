@@ -74,8 +74,8 @@ async def replica_metrics(
     looked_at = 0
     for local in held:
         local.store.count_deliveries()
-        lags = _lags(local.group)
-        groups.add(local.group, lags)
+        lags = _lags(local.raft)
+        groups.add(local.raft, lags)
         if local.store.machine.machine_version < cluster.catalog.counters.machine_version:
             groups.sums["outdated_replicas"] += 1
         topics.add(local, lags)
@@ -173,7 +173,7 @@ class _TopicSums:
 
     def _is_short(self, local: LocalReplica) -> bool:
         topic = self._catalog.topic(local.topic)
-        at_work = self._cluster.replicas_at_work(local.group)
+        at_work = self._cluster.replicas_at_work(local.raft)
         return topic is not None and at_work < topic.replication_factor
 
     def families(self) -> Iterator[Metric]:

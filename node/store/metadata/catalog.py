@@ -17,6 +17,9 @@ from node.store.metadata.routing import commands as x
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security import apply as apply_security
 from node.store.metadata.security import commands as s
+from node.store.metadata.shared import apply as apply_shared
+from node.store.metadata.shared.commands import ForgetNotices
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
 from node.store.metadata.topics import apply as apply_topics
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
@@ -65,6 +68,7 @@ class TopicCatalog(RoutingTables, Catalog):
         x.AddBindings: apply_routing.add_bindings,
         x.DropBindings: apply_routing.drop_bindings,
         x.ImportTopology: apply_routing.import_topology,
+        ForgetNotices: apply_shared.forget_notices,
     }
 
     @property
@@ -76,9 +80,13 @@ class TopicCatalog(RoutingTables, Catalog):
         """A new producer or subscription would otherwise inherit the state of a forgotten one."""
         self.take_number("next_producer_id", PRODUCER_ID_MARGIN, of=TopicCounters)
         self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
+        if self.shared_groups() is not None:  # Instances are known by their topics' numbers.
+            self.take_number("next_topic", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:
         """Returns a group's topic name and partition; None for the controller or a deleted one."""
-        group = self.group(group_id)
-        topic = self.topic(group.owner) if group is not None else None
+        if group_id >= FIRST_INSTANCE_ID:
+            topic = self.topic(topic_of_instance(group_id))
+        else:
+            topic = self.topic(group.owner) if (group := self.group(group_id)) else None
         return (topic.name, topic.group_ids.index(group_id)) if topic is not None else None

@@ -10,9 +10,11 @@ from node.store.metadata.routing import commands as routing_commands
 from node.store.metadata.routing import model as routing_model
 from node.store.metadata.security import commands as security_commands
 from node.store.metadata.security import model as security_model
+from node.store.metadata.shared import commands as shared_commands
+from node.store.metadata.shared import model as shared_model
 from node.store.metadata.topics import commands, model
 from node.v1 import catalog_pb2 as pb
-from node.v1 import objects_pb2, restore_pb2, routing_pb2, security_pb2
+from node.v1 import objects_pb2, restore_pb2, routing_pb2, security_pb2, shared_pb2
 
 CATALOG_CODEC = Codec(
     (commands, pb),
@@ -24,4 +26,6 @@ CATALOG_CODEC = Codec(
     (object_model, objects_pb2),
     (routing_commands, routing_pb2),
     (routing_model, routing_pb2),
+    (shared_commands, shared_pb2),
+    (shared_model, shared_pb2),
 )

@@ -39,10 +39,13 @@ from node.base.rpc.fan_out import ask_all
 from node.base.work.budget import LARGE_BYTES
 from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.leaderships import Leaderships
+from node.store.metadata.shared.model import topic_of_instance
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.store.metadata.workers import worker_of
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.shared.instances import Instances
 from node.store.storage.iteration import is_table_damage
 from node.v1 import forward_pb2 as wire
 from quorumq.channel import Kind, M, Method, N, Q, R, method
@@ -93,6 +96,8 @@ class PartitionRouter:
         self._cluster = cluster
         self._replicas = replicas
         self.attention = replicas.attention
+        self.instances = Instances(cluster, catalog, replicas)
+        self._leaderships = Leaderships(cluster, catalog)
         self._epoch_waits: dict[int, tuple[int, asyncio.Event]] = {}  # by topic number
         self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
         self.watch_catalog(self._end_epoch_waits)
@@ -203,9 +208,13 @@ class PartitionRouter:
 
     # Leaders
 
-    def led_here(self, group_id: int) -> LocalReplica | None:
-        """Returns the local replica if it is the leader and ready to serve."""
-        local = self._replicas.get(group_id)
+    def led_here(self, group_id: int, *, loads: bool = True) -> LocalReplica | None:
+        """Returns the local replica if it is the leader and ready to serve. Without `loads`, an
+        instance is returned only if it is loaded, and this does not count as its use."""
+        if loads and (host := self.instances.host(group_id)) is not None:
+            local = self.instances.get(group_id) if host.store.leader_term else None
+        else:
+            local = self._replicas.get(group_id)
         if local is None or not (local.group.is_leader and local.store.leader_term):
             return None
         return local
@@ -229,18 +238,19 @@ class PartitionRouter:
 
     def elected_term(self, group_id: int) -> int:
         """Returns the term in which this node leads the partition, even if not ready, or 0."""
-        local = self._replicas.get(group_id)
+        local = self.instances.host(group_id) or self._replicas.get(group_id)
         return 0 if local is None else local.group.elected_term
 
     def local(self, group_id: int) -> LocalReplica | None:
-        return self._replicas.get(group_id)
+        """Returns this node's replica of a partition, and loads it if it is an instance."""
+        return self.instances.get(group_id) or self._replicas.get(group_id)
 
     def leadership(self, group_id: int) -> Leadership | None:
-        return self._cluster.leader_of(group_id)
+        return self._leaderships.of(group_id)
 
     def keeps_up(self, local: LocalReplica) -> bool:
         """Returns whether the local replica appears to be receiving new entries."""
-        return self._cluster.keeps_up(local.group)
+        return self._cluster.keeps_up(local.raft)
 
     def other_node(self, group_id: int, failures: int) -> int:
         """Chooses another node to read from: the leader first, and the next voter after each
@@ -249,7 +259,7 @@ class PartitionRouter:
         leadership = self.leadership(group_id)
         if leadership is not None:
             nodes[leadership[0]] = None
-        row = self.catalog.group(group_id)
+        row = self.catalog.host_group(group_id)
         if row is not None:
             for replica_id in row.observed.voters or row.founding:
                 nodes[row.node_of(replica_id)] = None
@@ -280,15 +290,15 @@ class PartitionRouter:
     ) -> Leadership:
         """Waits until the partition has a leadership other than `not_this`. Raises RequestRefused
         NO_LEADER at the deadline, and TOPIC_NOT_FOUND if the topic is deleted."""
-        known = self._cluster.leader_of(group_id)
+        known = self.leadership(group_id)
         if known is not None and known != not_this:
             return known
         try:
             async with asyncio.timeout(deadline.left_s()):
-                while (known := self._cluster.leader_of(group_id)) is None or known == not_this:
+                while (known := self.leadership(group_id)) is None or known == not_this:
                     if self.is_deleted(group_id):
                         raise topic_deleted()
-                    await self._cluster.leader_change(group_id, known)
+                    await self._leaderships.change(group_id, known)
         except TimeoutError:
             raise RequestRefused("NO_LEADER", "the partition has no leader") from None
         return known
@@ -297,13 +307,21 @@ class PartitionRouter:
         """Returns whether the partition's topic was deleted."""
         return self.catalog.is_group_deleted(group_id)
 
-    def watch_leaders(self, changed: Callable[[int], None]) -> None:
-        """Calls `changed` with a group's id whenever its `leadership` changes."""
+    def watch_leaders(
+        self, changed: Callable[[int], None], among: Callable[[], Iterable[int]] = tuple
+    ) -> None:
+        """Calls `changed` with a partition's id whenever its `leadership` may have changed. For
+        instances, that is certain only if `among` returns their ids."""
+        self._leaderships.watch(changed, among)
+
+    def watch_led(self, changed: Callable[[int], None]) -> None:
+        """Calls `changed` whenever a partition may have joined or left those that `led` returns."""
         self._cluster.watch_leaders(changed)
+        self.instances.led_watchers.append(changed)
 
     def lost(self, group_id: int, leadership: Leadership) -> None:
         """Forgets a leadership after its node has reported that it is not the leader."""
-        self._cluster.forget_leader(group_id, leadership)
+        self._leaderships.forget(group_id, leadership)
 
     # Operations
 
@@ -475,6 +493,13 @@ class PartitionRouter:
         self, group_id: int, operation: PartitionOperation[Q, R], request: Q
     ) -> R | wire.OperationResponse:
         local = self.led_here(group_id)
+        if local is None and (host := self.instances.host(group_id)) and host.store.leader_term:
+            # The caller may have learned of a new topic just before this node.
+            if self.catalog.numbers.next_topic <= topic_of_instance(group_id):
+                with suppress(RequestRefused):
+                    await self._refresh(Deadline(_REFRESH_TIMEOUT_S), "the topic")
+            if (local := self.led_here(group_id)) is None:
+                return _retry_response(wire.RETRY_REASON_BUSY, "the partition is not ready")
         if local is None:
             text = f"node {self.node_id} does not lead"
             return _retry_response(wire.RETRY_REASON_NOT_LEADER, text)
@@ -549,7 +574,7 @@ class PartitionRouter:
         if disk_full:
             node_id = self.catalog.machine_of(self.node_id)
             raise RequestRefused("DISK_FULL", f"node {node_id} has no disk room")
-        if not self._cluster.takes_records(local.group):
+        if not self._cluster.takes_records(local.raft):
             text = "too few live replicas of the partition have disk room"
             raise RequestRefused("DISK_FULL", text)
 
@@ -557,7 +582,7 @@ class PartitionRouter:
         """Tries to repair corrupt data from another replica. Returns whether it is readable now."""
         if is_table_damage(error) and len(local.group.configuration.members()) == 1:
             self._cluster.platform.failed(LostDurableData(str(error)))  # The node salvages it.
-        return await self._cluster.repair(local.group, error)
+        return await self._cluster.repair(local.raft, error)
 
 
 def require_topic(catalog: TopicCatalog, full: str, topic_id: str | None) -> Topic:

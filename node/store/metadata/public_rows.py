@@ -21,6 +21,8 @@ def topic_config(topic: Topic) -> pb.TopicConfig:
     config = with_defaults(pb.TopicConfig.FromString(topic.settings))
     config.partitions = topic.partitions
     config.replication_factor = topic.replication_factor
+    if topic.is_shared:
+        config.placement = pb.PLACEMENT_SHARED
     for name in _NO_LIMIT:
         if not getattr(config, name):
             config.ClearField(name)

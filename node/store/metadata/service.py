@@ -91,7 +91,7 @@ class MetadataService:
         )
 
     def _replica_nodes(self, group_id: int) -> list[int]:
-        group = self._access.catalog.group(group_id)
+        group = self._access.catalog.host_group(group_id)
         assert group is not None, f"a topic lacks group {group_id}"
         return sorted({self._access.catalog.machine_of(one.node_id) for one in group.replicas})
 

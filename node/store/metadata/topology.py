@@ -97,9 +97,9 @@ class Topology:
         live = frozenset(filter(self._router.reaches, members))
         found = []
         for group_id in topic.group_ids:
-            group = self._catalog.group(group_id)
+            group = self._catalog.host_group(group_id)
             nodes = () if group is None else group.desired_nodes()
-            known = self._cluster.leader_of(group_id)
+            known = self._router.leadership(group_id)
             leader = known[0] if known is not None and known[0] in live else 0
             voters = nodes
             if group is not None and not group.is_settled():
@@ -117,7 +117,7 @@ class Topology:
         """Returns the partitions whose replicas are being moved."""
         found = {}
         for partition, group_id in enumerate(topic.group_ids):
-            if (group := self._catalog.group(group_id)) is not None:
+            if (group := self._catalog.host_group(group_id)) is not None:
                 present = tuple(map(group.node_of, group.observed.voters or group.founding))
                 desired = group.desired_nodes()
                 if sorted(present) != sorted(desired):
@@ -134,5 +134,5 @@ class Topology:
                 await asyncio.sleep(min(_POLL_S, deadline.left_s()) + 0.001)
 
     def _leader(self, group_id: int) -> int:
-        known = self._cluster.leader_of(group_id)
+        known = self._router.leadership(group_id)
         return known[0] if known is not None and self._router.reaches(known[0]) else 0

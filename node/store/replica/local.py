@@ -22,12 +22,14 @@ import logging
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import CorruptEntry, CorruptRow, Engine, StorageError, WriteBatch
 from node.partition.commands import Append
 from node.store.replica.attention import Attention
+from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.named_readers import NamedReaders
 from node.store.replica.store import PartitionStore
 from node.store.storage import keys
@@ -58,7 +60,7 @@ class LocalReplica:
     the topic's number in the catalog. `moved_index` is the last entry proposed here that may move a
     subscription back."""
 
-    group: Group
+    group: Group | InstanceGroup
     store: PartitionStore
     log: RaftLog
     topic: int
@@ -73,6 +75,11 @@ class LocalReplica:
     @property
     def group_id(self) -> int:
         return self.group.group_id
+
+    @property
+    def raft(self) -> Group:
+        """The Raft replica, which is that of the shared group for an instance."""
+        return self.group.host if isinstance(self.group, InstanceGroup) else self.group
 
     def note_pull(self, subscription_id: str) -> None:
         """Notes a pull, which leaves no session behind once its records are settled."""
@@ -102,7 +109,7 @@ class LocalReplicas:
         engine: Engine,
         *,
         tail_budget: TailBudget,
-        new_store: Callable[[CatalogGroup, RaftLog, Attention], PartitionStore],
+        new_store: Callable[[CatalogGroup, RaftLog, CheckpointStore, Attention], PartitionStore],
         on_deleted: Callable[[int, int], None],
         damaged: Callable[[StorageError], None],
     ) -> None:
@@ -119,6 +126,7 @@ class LocalReplicas:
         self.opened = 0  # counts all replicas opened since the start
         self._replicas: dict[int, LocalReplica] = {}
         self._led: dict[int, LocalReplica] = {}  # may include recently deposed leaders
+        self.instances: dict[int, LocalReplica] = {}  # the loaded ones; see store/shared/
         self.attention = Attention()
         self._changed: dict[int, None] = {}  # groups to reconcile
         self._has_work = asyncio.Event()
@@ -128,17 +136,20 @@ class LocalReplicas:
         cluster.watch_leaders(self._leader_changed)
 
     def get(self, group_id: int) -> LocalReplica | None:
-        return self._replicas.get(group_id)
+        """Returns a replica or a loaded instance."""
+        return self._replicas.get(group_id) or self.instances.get(group_id)
 
     def all(self) -> list[LocalReplica]:
+        """Returns the replicas of Raft groups."""
         return list(self._replicas.values())
 
     def led(self) -> list[LocalReplica]:
         """Returns the replicas that lead their group and are ready to serve."""
-        return [local for local in self._led.values() if local.store.leader_term]
+        known = chain(self._led.values(), self.instances.values())
+        return [local for local in known if local.store.leader_term]
 
     def led_among(self, group_ids: Iterable[int]) -> list[LocalReplica]:
-        replicas = map(self._led.get, group_ids)
+        replicas = (self._led.get(one) or self.instances.get(one) for one in group_ids)
         return [local for local in replicas if local is not None and local.store.leader_term]
 
     def _leader_changed(self, group_id: int) -> None:
@@ -233,12 +244,13 @@ class LocalReplicas:
     async def _create(self, row: CatalogGroup, replica_id: int) -> None:
         self._claim_storage(row.group_id, replica_id)
         log = await RaftLog.open(self._engine, row.group_id, self._tail_budget)
-        store = self._new_store(row, log, self.attention)
+        checkpoints = CheckpointStore(self._engine, row.group_id, self._damaged)
+        store = self._new_store(row, log, checkpoints, self.attention)
         group = self._cluster.create_replica(
             group_id=row.group_id,
             replica_id=replica_id,
             log=log,
-            snapshots=CheckpointStore(self._engine, row.group_id),
+            snapshots=checkpoints,
             machine=store,
             founding=row.founding,
         )

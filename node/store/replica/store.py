@@ -23,6 +23,7 @@ from cluster.interfaces import (
     CorruptEntry,
     CorruptRow,
     EngineReader,
+    EngineSnapshot,
     Entry,
     EntryKind,
     FrozenState,
@@ -141,12 +142,15 @@ class PartitionStore:
         unconfirmed_ms: Callable[[], int] = lambda: 0,
         uptime_since_ms: Callable[[int], int] = lambda _time_ms: 0,
         request_correction: Callable[[int], None] = lambda _group_id: None,
+        machine: PartitionMachine | None = None,
+        index: RecordIndex | None = None,
+        finished: FinishedEntries | None = None,
     ) -> None:
         self.group_id = group_id
         self.is_only_partition = is_only_partition  # of its topic
-        self.machine = PartitionMachine(machine_version)
+        self.machine = machine or PartitionMachine(machine_version)
         self._first_machine_version = machine_version
-        self.index = RecordIndex(reader, group_id)
+        self.index = index or RecordIndex(reader, group_id)
         self.reclaim_mark = ReclaimMark(reader, group_id)
         self.listeners: list[Callable[[], None]] = []
         self.granters: list[Callable[[Append], Iterable[int]]] = []
@@ -165,14 +169,14 @@ class PartitionStore:
         self.corrections = 0
         self.is_correcting = False
         self._live_index = 1
-        self._finished = FinishedEntries()
+        self._finished = finished or FinishedEntries()
         self._restored_holes: tuple[Hole, ...] = ()
         self._log_time_base_ms = 0
         self._monotonic_base_ms = 0
         self._stamped_wall_ms = 0
         self._expiry_cursor = itertools.count()
         self._drop_cursor = itertools.count()
-        self._due_trims = DueTrims(self._due_times)
+        self._due_trims: DueTrims | None = None
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
 
@@ -304,7 +308,7 @@ class PartitionStore:
         """Discards what was derived from the former append times."""
         corrections = self.machine.time_corrections
         self.index.correct_times(corrections.append_time_ms if corrections else None)
-        self._due_trims = DueTrims(self._due_times)
+        self._due_trims = None
         self.corrections += 1
         self.is_correcting = False
 
@@ -323,15 +327,20 @@ class PartitionStore:
         self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
 
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
-        self._counters.partition_changes += 1
-        self.count_deliveries()
         if is_leader:
-            self._continue_clocks()
-            self._log_time_base_ms += self._unlogged_ms()
             self._counters.elections_won += 1
         else:
             self._counters.elections_lost += 1
-        self.leader_term = term if is_leader else 0
+        self.set_leader_term(term if is_leader else 0)
+
+    def set_leader_term(self, term: int) -> None:
+        """Begins to lead in a term, or stops with 0."""
+        self._counters.partition_changes += 1
+        self.count_deliveries()
+        if term:
+            self._continue_clocks()
+            self._log_time_base_ms += self._unlogged_ms()
+        self.leader_term = term
         self._note_change()
         self._notify_listeners()
 
@@ -423,6 +432,7 @@ class PartitionStore:
                 cutoff_ms = min(cutoff_ms, batch.append_time_ms)
         if retention_bytes and self.machine.compacted and self.stored_bytes() <= retention_bytes:
             retention_bytes = 0  # the total is more accurate than the sizes of single batches
+        self._due_trims = self._due_trims or DueTrims(self._due_times)
         return self._due_trims.next(
             self.machine,
             self.stamp(),
@@ -435,7 +445,13 @@ class PartitionStore:
     @property
     def is_trim_partial(self) -> bool:
         """Whether the last `due_trim` ran out of budget, so that another call would find more."""
-        return self._due_trims.is_partial
+        return self._due_trims is not None and self._due_trims.is_partial
+
+    def time_to_retention_ms(self, retention_ms: int) -> float:
+        """Returns when the oldest batch exceeds an age limit, which may be in the past. Raises
+        CorruptRow."""
+        oldest = self._locate_batch(self.machine.first_offset)
+        return inf if oldest is None else oldest.append_time_ms + retention_ms - self.confirmed_ms()
 
     def due_expiry(self, is_nameless: Callable[[int], bool]) -> ExpireProducers | None:
         """Returns a command to expire idle nameless producers. Each call scans a sixteenth."""
@@ -612,12 +628,20 @@ class PartitionStore:
         """Returns a row's batch, which may lack compacted records. Raises CorruptEntry."""
         index, why = row.entry_index, "it is not stored"
         try:
-            if (entry := self._log.entry(index)) is not None:
-                return stored_batch(row, entry.data)
+            if (data := self.command_data(row)) is not None:
+                return stored_batch(row, data)
         except CorruptEntry as error:
             why = str(error)
         what = f"what is stored of offsets {row.base_offset} to {row.next_offset - 1} is damaged"
         raise CorruptEntry(f"{what}: {why}", index=index)
+
+    def command_data(
+        self, row: RecordRow, snapshot: EngineSnapshot | None = None
+    ) -> bytes | memoryview | None:
+        """Returns the encoded command that appended a row, unless it is deleted. Raises
+        CorruptEntry."""
+        entry = self._log.entry(row.entry_index, snapshot)
+        return None if entry is None else entry.data
 
     def _due_times(self, offset: int) -> Iterator[BatchDue]:
         for row in self.live_rows(offset):

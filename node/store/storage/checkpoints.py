@@ -4,12 +4,15 @@ Each segment is stored under the generation of the checkpoint that wrote it. `st
 segments under the next generation, which readers ignore, and can be spread over many batches so
 that no turn writes a large one. `put` then activates them by writing the meta row. Unchanged
 segments keep their older generation.
+
+Pages (cluster/pages.py) are too many to list, so `put` overwrites them in place. A catch-up stages
+all of them under the next epoch, to which `replace` switches.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from cluster.interfaces import (
@@ -20,6 +23,7 @@ from cluster.interfaces import (
     EngineReader,
     WriteBatch,
 )
+from cluster.pages import PAGE
 from node.store.storage import keys
 from node.store.storage.deleting import delete_all
 from node.store.storage.log_meta import seal, unseal
@@ -46,8 +50,16 @@ class _Manifest:
 class CheckpointStore:
     """Implements `SnapshotStore`. It is not thread-safe."""
 
-    def __init__(self, engine: Engine, group_id: int) -> None:
-        """Loads the meta row. Raises CorruptCheckpoint."""
+    def __init__(
+        self,
+        engine: Engine,
+        group_id: int,
+        damaged: Callable[[CorruptCheckpoint], None] = lambda _error: None,
+    ) -> None:
+        """Loads the meta row. Raises CorruptCheckpoint. `damaged` receives the error of a corrupt
+        page, which cannot be written again from memory."""
+        self.is_checkpoint_requested = False
+        self._damaged = damaged
         self._engine = engine
         self._group_id = group_id
         self._meta_key = keys.group_key(group_id, keys.CHECKPOINT_META)
@@ -58,6 +70,11 @@ class CheckpointStore:
         # A crash may have left the segments of an unfinished checkpoint. They are not needed and
         # may be corrupt, so they are deleted without being verified.
         self._has_leftovers = True
+        self._epoch_key = keys.group_key(group_id, keys.PAGE_EPOCH)
+        self._epoch = self._stored_epoch = self._read_epoch(engine)
+        self._page_prefix = self._prefix_of(self._epoch)
+        self._staged_pages: dict[bytes, bytes | None] = {}
+        self._is_fetching = False
 
     def meta(self, reader: EngineReader | None = None) -> CheckpointMeta | None:
         return self._manifest.meta if reader is None else self._read_manifest(reader).meta
@@ -77,11 +94,57 @@ class CheckpointStore:
         for name in names:
             yield name, self._read(reader, keys.segment_key(self._prefix, generations[name], name))
 
+    def page_key(self, name: bytes, reader: EngineReader | None = None) -> bytes:
+        """Returns the engine's key of a page. It is valid until the next catch-up."""
+        return (self._prefix_of(self._read_epoch(reader)) if reader else self._page_prefix) + name
+
+    def page(self, name: bytes) -> bytes | None:
+        try:
+            row = self._engine.get(self._page_prefix + name)
+            return None if row is None else unseal(row)
+        except (CorruptRow, ValueError) as error:
+            raise self._corrupt_page(error) from error
+
+    def scan_pages(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        prefix = self._page_prefix
+        try:
+            for key, row in self._engine.scan(prefix + begin, prefix + end):
+                yield key[len(prefix) :], unseal(row)
+        except (CorruptRow, ValueError) as error:
+            raise self._corrupt_page(error) from error
+
+    def pages(self, reader: EngineReader) -> Iterator[tuple[bytes, bytes]]:
+        prefix = self.page_key(b"", reader)
+        try:
+            for key, row in reader.scan(prefix, keys.prefix_end(prefix)):
+                yield PAGE + key[len(prefix) :], row
+        except CorruptRow as error:
+            raise self._corrupt_page(error) from error
+
+    def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
+        segments, prefix = [], self._prefix_of(self._stored_epoch + 1)
+        self.stage(batch, ())
+        self._is_fetching = True
+        for name, data in fetched:
+            if name.startswith(PAGE):
+                batch.put(prefix + name[len(PAGE) :], data)
+            else:
+                segments.append((name, data))
+        self.stage(batch, segments)
+
+    def adopt_fetched_pages(self) -> None:
+        if self._is_fetching:
+            self._epoch = self._stored_epoch + 1
+            self._page_prefix = self._prefix_of(self._epoch)
+
     def stage(self, batch: WriteBatch, changed: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Writes segments of the checkpoint that the next `put` completes. None deletes one."""
         if self._has_leftovers:
             self.abandon(batch)
         for name, data in changed:
+            if name.startswith(PAGE):
+                self._staged_pages[name[len(PAGE) :]] = None if data is None else seal(data)
+                continue
             if data is not None:
                 batch.put(self._staged_key(name), seal(data))
             elif name in self._staged:
@@ -101,16 +164,28 @@ class CheckpointStore:
                 batch.delete(keys.segment_key(self._prefix, before, name))
             if not is_deletion:
                 segments[name] = generation
-        self._staged = {}
+        for name, row in self._staged_pages.items():
+            if row is None:
+                batch.delete(self._page_prefix + name)
+            else:
+                batch.put(self._page_prefix + name, row)
+        self._staged, self._staged_pages, self._is_fetching = {}, {}, False
         self._manifest = _Manifest(generation, meta, dict(sorted(segments.items())))
         batch.put(self._meta_key, _encode(self._manifest))
 
     def replace(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
         for name in self._manifest.segments:
             self._staged.setdefault(name, True)
+        if self._epoch != self._stored_epoch:
+            self._delete_pages(batch, self._stored_epoch)
+            batch.put(self._epoch_key, seal(self._epoch.to_bytes(4)))
+            self._stored_epoch = self._epoch
         self.put(batch, meta)
 
     def abandon(self, batch: WriteBatch) -> None:
+        if self._is_fetching or self._has_leftovers:
+            self._delete_pages(batch, self._stored_epoch + 1)
+        self._staged_pages, self._is_fetching = {}, False
         if self._staged or self._has_leftovers:
             delete_all(self._engine, batch, self._staged_key(b""), self._end)
             self._staged, self._has_leftovers = {}, False
@@ -118,8 +193,28 @@ class CheckpointStore:
     def drop(self, batch: WriteBatch) -> None:
         delete_all(self._engine, batch, self._prefix, self._end)
         batch.delete(self._meta_key)
+        pages = keys.group_key(self._group_id, keys.CHECKPOINT_PAGE)
+        delete_all(self._engine, batch, pages, keys.prefix_end(pages))
         self._manifest = _Manifest(0, None, {})
         self._staged, self._has_leftovers = {}, False
+
+    def _prefix_of(self, epoch: int) -> bytes:
+        return keys.group_key(self._group_id, keys.CHECKPOINT_PAGE) + epoch.to_bytes(4)
+
+    def _delete_pages(self, batch: WriteBatch, epoch: int) -> None:
+        delete_all(self._engine, batch, self._prefix_of(epoch), self._prefix_of(epoch + 1))
+
+    def _read_epoch(self, reader: EngineReader) -> int:
+        try:
+            row = reader.get(self._epoch_key)
+            return 0 if row is None else int.from_bytes(unseal(row))
+        except (CorruptRow, ValueError) as error:
+            raise CorruptCheckpoint(f"checkpoint of group {self._group_id}: {error}") from error
+
+    def _corrupt_page(self, error: Exception) -> CorruptCheckpoint:
+        corrupt = CorruptCheckpoint(f"a page of group {self._group_id}: {error}")
+        self._damaged(corrupt)
+        return corrupt
 
     def _staged_key(self, name: bytes) -> bytes:
         return keys.segment_key(self._prefix, self._manifest.generation + 1, name)

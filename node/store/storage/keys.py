@@ -11,6 +11,8 @@
     e  generation u32, index u64          an entry
     d                                     checkpoint meta
     c  generation u32, name               a segment of a checkpoint
+    g                                     the epoch of the pages, unless it is 0
+    p  epoch u32, name                    a page of the checkpoint
     r  base offset u64                    a row of the record index
     x                                     how far the space of compacted records is reclaimed
     i                                     replica identity, which outlives all other rows
@@ -34,6 +36,8 @@ CONFIGURATION = b"k"
 ENTRY = b"e"
 CHECKPOINT_META = b"d"
 CHECKPOINT_SEGMENT = b"c"
+PAGE_EPOCH = b"g"
+CHECKPOINT_PAGE = b"p"
 RECORD = b"r"
 RECLAIMED = b"x"
 IDENTITY = b"i"

@@ -99,7 +99,7 @@ def _unpack(layout: struct.Struct, data: bytes, what: str) -> list[int]:
     return numbers
 
 
-def seal(data: bytes) -> bytes:
+def seal(data: bytes | memoryview) -> bytes:
     """Prefixes `data` with its CRC-32."""
     return _CRC.pack(zlib.crc32(data)) + data
 

@@ -51,9 +51,9 @@ class RecordIndex:
     is visible at once. Reads raise CorruptRow if a row is damaged or has an unknown version.
     """
 
-    def __init__(self, reader: EngineReader, group_id: int) -> None:
+    def __init__(self, reader: EngineReader, group_id: int, *, prefix: bytes = b"") -> None:
         self._reader = reader
-        self._prefix = keys.group_key(group_id, keys.RECORD)
+        self._prefix = prefix or keys.group_key(group_id, keys.RECORD)
         self._end = keys.prefix_end(self._prefix)
         # A lookup costs two seeks, so two rows are cached: the last one put, for readers that wait
         # at the end, and the last one read, because queues deliver a batch in several parts.

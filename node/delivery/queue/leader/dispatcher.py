@@ -183,6 +183,19 @@ class Dispatcher:
             self._ticks.request_in(min((one.lifetime.rest() for one in ruled), default=inf))
         return abandoned
 
+    def time_to_work_ms(self) -> float:
+        """Returns for how long no queue needs its leader, unless the partition changes."""
+        self._sync_queues()
+        stable_offset, now = self.local.store.machine.stable_offset, self.local.store.stamp()
+        is_behind = any(offset != stable_offset for offset in self._idle.values())
+        if is_behind or self._is_adding or self._in_flight or self._pending or self._lingering:
+            return 0
+        if not all(one.is_unused and not one.queue.dead_letters for one in self._busy.values()):
+            return 0
+        times = [one.lifetime.time_to_work_ms() for one in self._ruled.values()]
+        times += (ms for one in self._queues.values() if (ms := one.next_due_ms(now)) is not None)
+        return max(0, min(times, default=inf))
+
     def _poll_idle(self) -> None:
         """Looks at every idle queue once after each change of the partition, and when it is due."""
         machine = self.local.store.machine

@@ -107,6 +107,15 @@ class QueueLifetime(LeaderPart):
             next_ms = min(next_ms, self._mark_at_ms(rules.idle_expiry_ms))
         return next_ms - self._idle_ms
 
+    def time_to_work_ms(self) -> float:
+        """Returns for how long the queue needs no leader. The next one knows only the mark."""
+        rules = self._settings().rules
+        if rules is None or not rules.idle_expiry_ms or self.usage != Usage.IN_USE:
+            return self.rest()
+        if self._claimed_ms or self._mark.is_outdated or (idle_ms := self._mark.idle_ms()) is None:
+            return 0
+        return rules.idle_expiry_ms - idle_ms
+
     def add_rest(self, rested_ms: int) -> None:
         """Counts the time of the ticks that were left out, unless a use has ended the rest."""
         if self._idle_ms is not None and self._counts_rest:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
+from math import inf
 
 from cluster.api import NotLeader, RandomSource
 from cluster.interfaces import CorruptEntry, StorageError
@@ -69,6 +70,7 @@ class DispatcherRegistry:
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairs = KeyedTasks(tasks, "repair")  # by group and entry, or 0 for derived rows
+        router.instances.rests.append(self._time_to_work_ms)
 
     def dispatcher(self, group_id: int) -> Dispatcher:
         """Returns a partition's dispatcher. Raises NotLeader unless this node leads it."""
@@ -106,7 +108,8 @@ class DispatcherRegistry:
 
     def _dispatcher(self, local: LocalReplica) -> Dispatcher:
         known = self._dispatchers.get(local.group_id)
-        if known is None or known.has_ended or known.term != local.store.leader_term:
+        is_same = known and known.local is local and known.term == local.store.leader_term
+        if known is None or known.has_ended or not is_same:
             if known is not None:
                 known.end()
             topic = self._router.catalog.topic(local.topic)
@@ -115,6 +118,9 @@ class DispatcherRegistry:
             known = Dispatcher(local, topic_id, reader, self._context)
             self._dispatchers[local.group_id] = known
         return known
+
+    def _time_to_work_ms(self, local: LocalReplica) -> float:
+        return self._dispatcher(local).time_to_work_ms() if len(local.store.machine.queues) else inf
 
     def close(self) -> None:
         while self._dispatchers:
@@ -163,7 +169,7 @@ class DispatcherRegistry:
             per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
             version, policy_changes = catalog.version, catalog.policy_changes
             async for local in PacedItems(due, per_turn):
-                if len(local.store.machine.queues) and router.led_here(local.group_id):
+                if len(local.store.machine.queues) and local.group.is_leader:
                     for leader in self._dispatcher(local).tick(elapsed_ms, self._run_ms):
                         on_abandoned(local, leader)
 

@@ -31,7 +31,7 @@ class DemandPools:
         self._open_link = open_link
         self._tasks = tasks
         self._feeds: dict[str, _SupplyFeed] = {}
-        router.watch_leaders(self._leader_changed)
+        router.watch_leaders(self._leader_changed, self._group_ids)
 
     @contextmanager
     def join(
@@ -80,6 +80,9 @@ class DemandPools:
             finally:
                 del self._feeds[subscription_id]
                 links.cancel()
+
+    def _group_ids(self) -> list[int]:
+        return [group_id for feed in self._feeds.values() for group_id in feed.partitions]
 
     def _leader_changed(self, group_id: int) -> None:
         for feed in self._feeds.values():

@@ -35,7 +35,7 @@ def delete_object(tables: TopicTables, command: o.DeleteObject) -> CatalogReply:
 
 def declare_queue(tables: SecurityTables, command: o.DeclareQueue) -> CatalogReply:
     put = command.put
-    if (reply := _early_reply(tables, put)) is not None:
+    if (reply := _early_reply(tables, put, is_shared=command.topic.is_shared)) is not None:
         return reply
     topic = tables.topic_by_id(put.topic_id)
     if topic is None and tables.topic_by_name(command.topic.name) is not None:
@@ -44,7 +44,9 @@ def declare_queue(tables: SecurityTables, command: o.DeclareQueue) -> CatalogRep
         number = 0 if topic is None else topic.number
         if tables.subscription_by_name(number, command.subscription.name) is not None:
             return _stale(f"subscription {command.subscription.name} exists")
-        if refused := apply_topics.refuse_subscription(tables, number, command.subscription):
+        if refused := apply_topics.refuse_subscription(
+            tables, number, command.subscription, is_shared=command.topic.is_shared
+        ):
             return refused
     # Creating the topic is the last step that can be refused.
     if topic is None:
@@ -93,7 +95,9 @@ def import_objects(tables: TopicTables, command: o.ImportObjects) -> CatalogRepl
     return Done()
 
 
-def _early_reply(tables: TopicTables, put: o.PutObject) -> CatalogReply | None:
+def _early_reply(
+    tables: TopicTables, put: o.PutObject, *, is_shared: bool = False
+) -> CatalogReply | None:
     """Returns the reply to a repeated or refused command, or None if the object can be stored."""
     old = tables.objects.get((put.kind, put.name))
     if old is not None and old.request_id == put.request_id:
@@ -105,6 +109,8 @@ def _early_reply(tables: TopicTables, put: o.PutObject) -> CatalogReply | None:
         return _stale(f"{put.kind} {put.name} is not at revision {put.revision}")
     if not _has_owner(tables, put):
         return _stale(f"the topic or subscription of {put.kind} {put.name} was deleted")
+    if is_shared or tables.is_paged(put.kind, put.topic_id):
+        return _refuse_content(put)
     added_bytes = len(put.value) - (0 if old is None else len(old.value))
     return _refuse_content(put) or _refuse_growth(tables, int(old is None), added_bytes)
 

@@ -58,7 +58,8 @@ class SecurityTables(TopicTables):
         return _by_number(self._quotas_by_storage.get(True, {}))
 
     def partitions_in(self, namespace: str) -> int:
-        return sum(topic.partitions for topic in self.topics_in(namespace))
+        dedicated = sum(topic.partitions for topic in self.topics_in(namespace))
+        return dedicated + self.shared.count_in(namespace)
 
 
 def _by_number(rows: Mapping[int, Row]) -> list[Row]:

@@ -16,6 +16,8 @@ from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogRe
 from cluster.controller.model import identity
 from node.store.metadata.holding_queues import holding_topic
 from node.store.metadata.security.tables import SecurityTables
+from node.store.metadata.shared.apply import choose_slot
+from node.store.metadata.shared.model import instance_id
 from node.store.metadata.topics.commands import (
     AdvanceVersion,
     AllocateProducerIds,
@@ -77,36 +79,44 @@ def create_topic(tables: SecurityTables, command: CreateTopic) -> CatalogReply:
     if existing is not None:
         return _existing_topic(existing, command)
     refused = None if is_internal else _refuse_topic(tables, command)
-    refused = refused or refuse_groups(
-        tables,
-        partitions=command.partitions,
-        replication_factor=command.replication_factor,
-        assignment=command.assignment,
-    )
     if refused is not None:
         return refused
+    slot = choose_slot(tables, command) if command.is_shared else _refuse_groups(tables, command)
+    if isinstance(slot, CatalogRefused):
+        return slot
     number = tables.take_number("next_topic", of=TopicCounters)
     topic_id = identity("t", cluster_id=tables.cluster_id, number=number)
-    group_ids = create_groups(
-        tables,
-        owner=number,
-        replication_factor=command.replication_factor,
-        assignment=command.assignment,
-    )
+    factor = command.replication_factor
+    if slot is None:
+        group_ids = create_groups(
+            tables, owner=number, replication_factor=factor, assignment=command.assignment
+        )
+    else:
+        group_ids, factor = (instance_id(number, slot),), tables.shared.factor
     tables.put(
         Topic(
             number=number,
             topic_id=topic_id,
             name=command.name,
             partitions=command.partitions,
-            replication_factor=command.replication_factor,
+            replication_factor=factor,
             settings=command.settings,
             settings_version=1,
             created_at_ms=tables.counters.wall_ms,
             group_ids=group_ids,
+            is_shared=command.is_shared,
         )
     )
     return TopicCreated(topic_id=topic_id, already_existed=False)
+
+
+def _refuse_groups(tables: TopicTables, command: CreateTopic) -> CatalogRefused | None:
+    return refuse_groups(
+        tables,
+        partitions=command.partitions,
+        replication_factor=command.replication_factor,
+        assignment=command.assignment,
+    )
 
 
 def alter_topic(tables: TopicTables, command: AlterTopic) -> CatalogReply:
@@ -171,7 +181,8 @@ def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
     has_holding_queues = tables.counters.machine_version >= features.DELAYED_TOPICS
     if has_holding_queues and (holding := holding_topic(tables, topic.name)) is not None:
         delete_topic(tables, DeleteTopic(topic_id=holding.topic_id))
-    delete_groups(tables, topic)
+    if not topic.is_shared:
+        delete_groups(tables, topic)
     for row in tables.objects_of_topic(topic.topic_id):
         tables.drop(row)
     for subscription in tables.subscriptions_of(topic.number):
@@ -215,27 +226,29 @@ def create_subscription(tables: TopicTables, command: CreateSubscription) -> Cat
 
 
 def refuse_subscription(
-    tables: TopicTables, topic: int, command: CreateSubscription
+    tables: TopicTables, topic: int, command: CreateSubscription, *, is_shared: bool = False
 ) -> CatalogRefused | None:
     """Returns a refusal if the subscription cannot be added to the topic with this number."""
     if not is_short_name(command.name):
         return _refused(TopicReason.BAD_NAME, f"not a subscription name: {command.name[:200]!r}")
     if max(len(command.settings), len(command.start)) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
-    for name, limit, count in subscription_limits(tables, topic, command.kind):
+    for name, limit, count in subscription_limits(tables, topic, command.kind, is_shared=is_shared):
         if count >= limit:
             return _refused(CatalogReason.QUOTA, f"the limit {name}_max of {limit} is reached")
     return None
 
 
 def subscription_limits(
-    tables: TopicTables, topic: int, kind: SubscriptionKind
+    tables: TopicTables, topic: int, kind: SubscriptionKind, *, is_shared: bool = False
 ) -> list[tuple[str, int, int]]:
-    """Returns the name, value and present use of each limit on a new subscription of a topic."""
+    """Returns the name, value and present use of each limit on a new subscription of a topic.
+    `is_shared` describes a topic that does not exist yet."""
     is_by_kind = tables.counters.machine_version >= features.MANY_GROUPS
     kinds = [kind] if is_by_kind else list(SubscriptionKind)
     of_topic = sum(tables.count_subscriptions(one, topic) for one in kinds)
-    total = sum(map(tables.count_subscriptions, kinds))
+    is_shared = is_shared or tables.shared.numbered(topic) is not None
+    total = 0 if is_shared else sum(map(tables.count_subscriptions, kinds))
     if is_by_kind and kind is SubscriptionKind.STREAM:
         return [
             ("streams_per_topic", STREAMS_PER_TOPIC_MAX, of_topic),
@@ -283,13 +296,13 @@ def set_idle_marks(tables: TopicTables, command: SetIdleMarks) -> CatalogReply:
     for mark in command.marks:
         if mark.digest and tables.subscription(mark.subscription) is not None:
             tables.put(mark)
-        elif (old := tables.idle_marks.get(mark.subscription)) is not None:
+        elif (old := tables.idle_mark(mark.subscription)) is not None:
             tables.drop(old)
     return Done()
 
 
 def _drop_subscription(tables: TopicTables, row: Subscription) -> None:
-    if (mark := tables.idle_marks.get(row.number)) is not None:
+    if (mark := tables.idle_mark(row.number)) is not None:
         tables.drop(mark)
     tables.drop(row)
 
@@ -367,7 +380,7 @@ def _refuse_topic(tables: SecurityTables, command: CreateTopic) -> CatalogRefuse
         )
     if len(command.settings) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
-    if tables.topic_count >= TOPICS_MAX:
+    if tables.topic_count >= TOPICS_MAX and not command.is_shared:
         return _refused(CatalogReason.QUOTA, f"the cluster has {TOPICS_MAX} topics, the maximum")
     return refuse_over_quota(tables, command.name, command.partitions)
 

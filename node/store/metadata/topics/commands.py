@@ -30,6 +30,9 @@ class CreateTopic(CatalogCommand):
 
     `assignment` lists `replication_factor` node ids for each partition in order. The first node of
     each partition is its preferred leader (see `placement.assign`).
+
+    A topic that `is_shared` needs the assignment only while the shared groups are incomplete, and
+    the first one gives their internal topic its `group_settings`.
     """
 
     name: str
@@ -37,6 +40,8 @@ class CreateTopic(CatalogCommand):
     replication_factor: int
     settings: bytes
     assignment: tuple[int, ...]
+    is_shared: bool = False
+    group_settings: bytes = b""
 
 
 class AlterTopic(CatalogCommand):

@@ -35,6 +35,9 @@ GROWTHS_MAX = 64  # of one topic
 
 # Its partitions coordinate transactions. The name is not valid, so no client can use the topic.
 TRANSACTIONS_TOPIC = "$internal/transactions"
+# Its partitions are the Raft groups of all shared topics.
+SHARED_TOPIC = "$internal/shared"
+INTERNAL_TOPICS = (TRANSACTIONS_TOPIC, SHARED_TOPIC)
 
 _NAME_PART = r"[A-Za-z0-9._-]{1,200}"
 _TOPIC_NAME = re.compile(f"{_NAME_PART}/{_NAME_PART}")
@@ -99,10 +102,11 @@ class Topic(GroupOwner):
     is_hidden: bool = False  # that restore is not complete yet
     growths: tuple[TopicGrowth, ...] = ()  # oldest first
     pending_partitions: int = 0  # the count that an unfinished growth will reach
+    is_shared: bool = False  # Its only partition is an instance in a shared group.
 
     @property
     def is_internal(self) -> bool:
-        return self.name == TRANSACTIONS_TOPIC
+        return self.name in INTERNAL_TOPICS
 
     @property
     def hash_slots(self) -> int:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
-from cluster.controller.model import number_of
+from cluster.controller.model import CatalogGroup, number_of
 from cluster.controller.table import Table
-from cluster.controller.tables import Tables
+from cluster.controller.tables import Changes, Tables
 from node.store.metadata.objects.model import (
     OPERATOR_POLICY_KIND,
     POLICY_KIND,
@@ -14,8 +14,17 @@ from node.store.metadata.objects.model import (
     ObjectCounters,
     StoredObject,
 )
+from node.store.metadata.shared.model import (
+    FIRST_INSTANCE_ID,
+    SharedCounters,
+    slot_of_instance,
+    topic_of_instance,
+)
+from node.store.metadata.shared.rows import SharedTopic, SharedTopics
 from node.store.metadata.topics.model import (
     DELETED_TOPICS_MAX,
+    INTERNAL_TOPICS,
+    SHARED_TOPIC,
     TRANSACTIONS_TOPIC,
     DeletedTopic,
     IdleMark,
@@ -27,9 +36,34 @@ from node.store.metadata.topics.model import (
     namespace_of,
 )
 
+_SHARED_PARTS = Subscription, StoredObject, IdleMark
+
+
+class _Objects(Mapping[tuple[str, str], StoredObject]):
+    """Finds any object by kind and name, but counts and lists only those in memory."""
+
+    def __init__(self, rows: Mapping[tuple[str, str], StoredObject], shared: SharedTopics) -> None:
+        self._rows = rows
+        self._shared = shared
+
+    def __getitem__(self, key: tuple[str, str]) -> StoredObject:
+        may_be_paged = key[0] == QUEUE_KIND and key not in self._rows
+        return (self._shared.queue_object(key[1]) if may_be_paged else None) or self._rows[key]
+
+    def __iter__(self) -> Iterator[tuple[str, str]]:
+        return iter(self._rows)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
 
 class TopicTables(Tables):
-    """Adds the broker's tables to those of the cluster. Topics are the owners of Raft groups."""
+    """Adds the broker's tables to those of the cluster. Topics are the owners of Raft groups.
+
+    The rows of shared topics are on disk. Lookups find them like any other, but the methods that
+    list or count the rows of all topics omit them, and `shared` offers those. `changed_shared` has
+    the shared topics of the latest Changes, including deleted ones, by the ids of their instances.
+    """
 
     # These rise with every change of such a row. They differ between nodes, and serve caches.
     subscription_changes = object_changes = policy_changes = 0
@@ -75,14 +109,20 @@ class TopicTables(Tables):
         marks = Table("idle_marks", IdleMark, lambda row: row.subscription, block_rows=256)
         self.idle_marks: Mapping[int, IdleMark] = self._add(marks).rows  # by subscription number
         self._producer_by_name = self._producers.unique(lambda row: row.name)
+        counters = self._add(Table("shared_numbers", SharedCounters, lambda _: 0, block_rows=1))
+        self.shared = SharedTopics(
+            self.pages, counters, lambda data: self.decode_page(data), self._shared_released
+        )
+        self.changed_shared: Mapping[int, Topic] = {}
+        self._noticed: tuple[int, int] = (-1, 0)  # the version and the topic of the last notice
         self._add_objects()
 
     def _add_objects(self) -> None:
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
         objects = self._add(Table("objects", StoredObject, lambda row: row.number, block_rows=16))
         # By kind and name. This includes the objects of hidden topics.
-        self.objects: Mapping[tuple[str, str], StoredObject] = objects.unique(
-            lambda row: (row.kind, row.name)
+        self.objects: Mapping[tuple[str, str], StoredObject] = _Objects(
+            objects.unique(lambda row: (row.kind, row.name)), self.shared
         )
         self._objects_by_kind = objects.grouped(lambda row: row.kind)
         self._objects_by_topic = objects.grouped(lambda row: row.topic_id)
@@ -96,7 +136,9 @@ class TopicTables(Tables):
         self.is_policy_set_stale = True
         self.policy_results: dict[str, object] = {}
 
-    def _topic_changed(self, old: Topic | None, _new: Topic | None) -> None:
+    def _topic_changed(self, old: Topic | None, new: Topic | None) -> None:
+        if new is not None and new.name == SHARED_TOPIC:
+            self.shared.set_factor(new.replication_factor)
         if old is not None:
             self.policy_results.pop(old.topic_id, None)
             for row in self._subscriptions_by_topic.get(old.number, {}).values():
@@ -118,6 +160,80 @@ class TopicTables(Tables):
                 self.policy_results.pop(row.topic_id, None)
                 self.policy_results.pop(row.subscription_id, None)
 
+    def _shared_released(self, one: SharedTopic) -> None:
+        self.policy_results.pop(one.topic.topic_id, None)
+        for row in one.subscriptions.values():
+            self.policy_results.pop(row.subscription_id, None)
+
+    def put(self, row: object) -> None:
+        if isinstance(row, StoredObject) and row.kind == QUEUE_KIND:
+            old = self.objects.get((row.kind, row.name))
+            if old is not None and self._home_of(old) is not self._home_of(row):
+                TopicTables.drop(self, old)  # Its bindings stay.
+        if isinstance(row, Topic) and row.is_shared:
+            self.shared.put_topic(row)
+            self._shared_changed(row)
+        elif isinstance(row, _SHARED_PARTS) and (home := self._home_of(row)) is not None:
+            self.shared.put(home, row)
+            self._shared_changed(home.topic)
+        else:
+            super().put(row)
+
+    def drop(self, row: object) -> None:
+        if isinstance(row, Topic) and (home := self.shared.numbered(row.number)) is not None:
+            self.shared.drop_topic(home)
+            self._shared_changed(row)
+        elif isinstance(row, _SHARED_PARTS) and (home := self._home_of(row)) is not None:
+            self.shared.drop(home, row)
+            self._shared_changed(home.topic)
+        else:
+            super().drop(row)
+
+    def _home_of(self, row: Subscription | StoredObject | IdleMark) -> SharedTopic | None:
+        """Returns the shared topic among whose rows this one is stored, if any."""
+        if isinstance(row, Subscription):
+            return self.shared.numbered(row.topic)
+        if isinstance(row, IdleMark):
+            return self.shared.with_subscription(row.subscription)
+        return self.shared.numbered(number_of(row.topic_id)) if row.kind == QUEUE_KIND else None
+
+    def is_paged(self, kind: str, topic_id: str) -> bool:
+        """Returns whether such an object is stored with a shared topic, and not in memory."""
+        return kind == QUEUE_KIND and self.shared.numbered(number_of(topic_id)) is not None
+
+    def _shared_changed(self, topic: Topic) -> None:
+        """Adds one notice for consecutive changes of a topic within a command."""
+        self.changed = True
+        if self._noticed != (self.version, topic.number):
+            self._noticed = self.version, topic.number
+            self.shared.add_notice(topic)
+
+    def take_changes(self) -> Changes | None:
+        self.changed_shared = self.shared.take_changed()
+        return super().take_changes()
+
+    def shared_groups(self) -> Topic | None:
+        """Returns the internal topic whose partitions are the shared groups."""
+        return self._topic_by_name.get(SHARED_TOPIC)
+
+    def host_of(self, group_id: int) -> int:
+        """Returns the id of the Raft group that replicates a partition. For an instance, that is
+        its shared group, or 0 if this node has not learned of that yet."""
+        if group_id < FIRST_INSTANCE_ID or group_id in self._groups.rows:
+            return group_id
+        pool, slot = self._topic_by_name.get(SHARED_TOPIC), slot_of_instance(group_id)
+        return pool.group_ids[slot] if pool is not None and slot < pool.partitions else 0
+
+    def host_group(self, group_id: int) -> CatalogGroup | None:
+        """Returns the row of the group that `host_of` names, unless the partition is deleted."""
+        return None if self.is_group_deleted(group_id) else self.group(self.host_of(group_id))
+
+    def is_group_deleted(self, group_id: int) -> bool:
+        if group_id < FIRST_INSTANCE_ID:
+            return super().is_group_deleted(group_id)
+        number = topic_of_instance(group_id)
+        return self.topic(number) is None and number < self.numbers.next_topic
+
     @property
     def numbers(self) -> TopicCounters:
         return self._numbers.rows.get(0) or TopicCounters()
@@ -129,15 +245,18 @@ class TopicTables(Tables):
         return self._topics.sorted_rows()
 
     def topic(self, number: int) -> Topic | None:
-        return self._topics.rows.get(number)
+        return self._topics.rows.get(number) or _topic_of(self.shared.numbered(number))
 
     def topic_by_name(self, name: str) -> Topic | None:
-        topic = self._topic_by_name.get(name)
-        return None if topic is None or topic.is_hidden or name == TRANSACTIONS_TOPIC else topic
+        topic = self._topic_by_name.get(name) or _topic_of(self.shared.named(name))
+        return None if topic is None or topic.is_hidden or name in INTERNAL_TOPICS else topic
+
+    def internal_topic(self, name: str) -> Topic | None:
+        return self._topic_by_name.get(name) if name in INTERNAL_TOPICS else None
 
     def hidden_topic(self, name: str) -> Topic | None:
         """Returns the topic that is being restored under this name."""
-        topic = self._topic_by_name.get(name)
+        topic = self._topic_by_name.get(name) or _topic_of(self.shared.named(name))
         return topic if topic is not None and topic.is_hidden else None
 
     def is_hidden(self, number: int) -> bool:
@@ -146,23 +265,24 @@ class TopicTables(Tables):
         return topic is not None and topic.is_hidden
 
     def topic_by_id(self, topic_id: str) -> Topic | None:
-        return self._topic_by_id.get(topic_id)
+        topic = self._topic_by_id.get(topic_id) or self.topic(number_of(topic_id))
+        return topic if topic is not None and topic.topic_id == topic_id else None
 
     def transactions_topic(self) -> Topic | None:
         return self._topic_by_name.get(TRANSACTIONS_TOPIC)
 
     def topics(self, *, with_internal: bool = False) -> list[Topic]:
         """Returns the visible topics by number, which is their order of creation."""
-        skipped = None if with_internal else self.transactions_topic()
+        skipped = () if with_internal else INTERNAL_TOPICS
         rows = self._topics.sorted_rows()
-        return [topic for topic in rows if not topic.is_hidden and topic is not skipped]
+        return [topic for topic in rows if not topic.is_hidden and topic.name not in skipped]
 
     def topics_in(self, namespace: str) -> list[Topic]:
         """Returns the topics of a namespace, in no particular order."""
         return list(self._topics_by_namespace.get(namespace, {}).values())
 
     def has_topics_in(self, namespace: str) -> bool:
-        return bool(self._topics_by_namespace.get(namespace))
+        return bool(self._topics_by_namespace.get(namespace) or self.shared.count_in(namespace))
 
     def growing_topics(self) -> list[Topic]:
         """Returns the topics whose growth has begun and not finished."""
@@ -173,12 +293,28 @@ class TopicTables(Tables):
         return topic_id in self._deleted_by_id
 
     def subscription(self, number: int) -> Subscription | None:
-        return self._subscriptions.rows.get(number)
+        if (row := self._subscriptions.rows.get(number)) is not None:
+            return row
+        home = self.shared.with_subscription(number)
+        return None if home is None else home.subscriptions[number]
+
+    def idle_mark(self, subscription: int) -> IdleMark | None:
+        if subscription in self._subscriptions.rows:
+            return self.idle_marks.get(subscription)
+        home = self.shared.with_subscription(subscription)
+        return None if home is None else home.idle_marks.get(subscription)
+
+    def _shared_topic(self, number: int) -> SharedTopic | None:
+        return None if number in self._topics.rows else self.shared.numbered(number)
 
     def subscription_by_id(self, subscription_id: str) -> Subscription | None:
-        return self._subscription_by_id.get(subscription_id)
+        row = self._subscription_by_id.get(subscription_id)
+        row = row or self.subscription(number_of(subscription_id))
+        return row if row is not None and row.subscription_id == subscription_id else None
 
     def subscription_by_name(self, topic: int, name: str) -> Subscription | None:
+        if (home := self._shared_topic(topic)) is not None:
+            return home.subscription_by_name.get(name)
         return self._subscription_by_name.get((topic, name))
 
     def subscriptions(self, *, with_hidden: bool = False) -> Iterable[Subscription]:
@@ -188,6 +324,8 @@ class TopicTables(Tables):
 
     def subscriptions_of(self, topic: int) -> list[Subscription]:
         """Returns the subscriptions of a topic, sorted by name."""
+        if (home := self._shared_topic(topic)) is not None:
+            return [row for _, row in sorted(home.subscription_by_name.items())]
         rows = self._subscriptions_by_topic.get(topic)
         if rows is None:
             return []
@@ -197,6 +335,10 @@ class TopicTables(Tables):
 
     def queues_of(self, topic: int) -> list[Subscription]:
         """Returns the queue subscriptions of a topic by name, without visiting its streams."""
+        if self._shared_topic(topic) is not None:
+            return [
+                row for row in self.subscriptions_of(topic) if row.kind is SubscriptionKind.QUEUE
+            ]
         rows = self._subscriptions_by_topic_and_kind.get((topic, SubscriptionKind.QUEUE), {})
         return sorted(rows.values(), key=lambda row: row.name)
 
@@ -204,6 +346,8 @@ class TopicTables(Tables):
         """Counts the subscriptions of a kind in one topic, or in all."""
         if topic is None:
             return len(self._subscriptions_by_kind.get(kind, ()))
+        if (home := self._shared_topic(topic)) is not None:
+            return sum(row.kind is kind for row in home.subscriptions.values())
         return len(self._subscriptions_by_topic_and_kind.get((topic, kind), ()))
 
     def is_deleted(self, subscription_id: str) -> bool:
@@ -236,19 +380,26 @@ class TopicTables(Tables):
     def objects_of_topic(self, topic_id: str) -> list[StoredObject]:
         """Returns the objects of a topic and of its subscriptions, by number."""
         rows = self._objects_by_topic.get(topic_id, {})
+        home = self._shared_topic(number_of(topic_id))
+        if home is not None and home.topic.topic_id == topic_id:
+            rows = rows | {row.number: row for row in home.objects.values()}
         return [rows[number] for number in sorted(rows)]
 
     def queue_object_of(self, subscription_id: str) -> StoredObject | None:
         """Returns the oldest object that makes a subscription a named queue."""
         rows = self._objects_by_subscription.get(subscription_id, {})
+        if subscription_id not in self._subscription_by_id:
+            home = self.shared.with_subscription(number_of(subscription_id))
+            objects = home.objects.values() if home else ()
+            rows = {row.number: row for row in objects if row.subscription_id == subscription_id}
         return next((rows[n] for n in sorted(rows) if rows[n].kind == QUEUE_KIND), None)
 
     def _is_visible(self, row: StoredObject) -> bool:
-        return not (row.topic_id and self._topic_by_id[row.topic_id].is_hidden)
+        return not (row.topic_id and self.is_hidden(number_of(row.topic_id)))
 
     @property
     def topic_count(self) -> int:
-        return len(self._topics.rows) - (TRANSACTIONS_TOPIC in self._topic_by_name)
+        return len(self._topics.rows) - sum(name in self._topic_by_name for name in INTERNAL_TOPICS)
 
     @property
     def subscription_count(self) -> int:
@@ -256,8 +407,13 @@ class TopicTables(Tables):
 
     @property
     def deleted_subscription_count(self) -> int:
-        return self.numbers.next_subscription - 1 - self.subscription_count
+        existing = self.subscription_count + self.shared.counters.subscriptions
+        return self.numbers.next_subscription - 1 - existing
 
     @property
     def producer_count(self) -> int:
         return len(self._producers.rows)
+
+
+def _topic_of(shared: SharedTopic | None) -> Topic | None:
+    return None if shared is None else shared.topic

@@ -1,0 +1,94 @@
+"""Reports the leaders of partitions. That of an instance is the leader of its shared group."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from cluster.api import Changes, Cluster, Leadership
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID
+
+_DENIED_S = 0.02
+
+
+class Leaderships:
+    """Extends the methods of `Cluster` about leaders to the ids of instances."""
+
+    def __init__(self, cluster: Cluster, catalog: TopicCatalog) -> None:
+        self._cluster = cluster
+        self._catalog = catalog
+        self._denied: dict[int, Leadership] = {}
+        self._waiters: dict[int, dict[asyncio.Event, None]] = {}
+        self._watchers: list[tuple[Callable[[int], None], Callable[[], Iterable[int]]]] = []
+        cluster.watch_leaders(self._leader_changed)
+        cluster.on_change(self._catalog_changed)
+
+    def of(self, group_id: int) -> Leadership | None:
+        if group_id < FIRST_INSTANCE_ID:
+            return self._cluster.leader_of(group_id)
+        if self._catalog.is_group_deleted(group_id):
+            return None
+        known = self._cluster.leader_of(self._catalog.host_of(group_id))
+        return None if self._denied and self._denied.get(group_id) == known else known
+
+    async def change(self, group_id: int, seen: Leadership | None) -> None:
+        """Waits until `of(group_id)` may differ from `seen`, or the topic is deleted."""
+        if group_id < FIRST_INSTANCE_ID:
+            await self._cluster.leader_change(group_id, seen)
+        elif self.of(group_id) == seen:
+            changed, waiters = asyncio.Event(), self._waiters.setdefault(group_id, {})
+            waiters[changed] = None
+            try:
+                await changed.wait()
+            finally:
+                del waiters[changed]
+                if not waiters:
+                    del self._waiters[group_id]
+
+    def watch(self, changed: Callable[[int], None], among: Callable[[], Iterable[int]]) -> None:
+        """Calls `changed` with a partition's id whenever its leader may have changed. The election
+        of a shared group is reported for those of its instances that `among` returns."""
+        self._watchers.append((changed, among))
+
+    def forget(self, group_id: int, leadership: Leadership) -> None:
+        """Discards a presumed leader that has replied that it does not lead.
+
+        An instance is also refused while it is being deleted or loaded again, which must not stop
+        the others of its group. It therefore merely counts as leaderless for a moment.
+        """
+        if self._catalog.host_of(group_id) == group_id:
+            self._cluster.forget_leader(group_id, leadership)
+        elif self.of(group_id) == leadership:
+            self._denied[group_id] = leadership
+            asyncio.get_running_loop().call_later(_DENIED_S, self._end_denial, group_id)
+            self._notify(group_id)
+
+    def _end_denial(self, group_id: int) -> None:
+        self._denied.pop(group_id, None)
+        self._notify(group_id)
+
+    def _notify(self, group_id: int) -> None:
+        for changed, _ in self._watchers:
+            changed(group_id)
+        for event in self._waiters.get(group_id, ()):
+            event.set()
+
+    def _leader_changed(self, group_id: int) -> None:
+        self._notify(group_id)
+        if (pool := self._catalog.shared_groups()) is not None and group_id in pool.group_ids:
+            self._notify_instances(lambda one: self._catalog.host_of(one) == group_id)
+
+    def _catalog_changed(self, changes: Changes) -> None:
+        if changes.everything:
+            self._notify_instances(lambda _one: True)
+        for group_id in self._catalog.changed_shared:
+            topic = self._catalog.topic(self._catalog.changed_shared[group_id].number)
+            if topic is None or not topic.is_shared or group_id in self._waiters:
+                self._notify(group_id)
+
+    def _notify_instances(self, is_affected: Callable[[int], bool]) -> None:
+        known = [one for _, among in self._watchers for one in among()] + list(self._waiters)
+        for group_id in dict.fromkeys(known):
+            if group_id >= FIRST_INSTANCE_ID and is_affected(group_id):
+                self._notify(group_id)

@@ -1,0 +1,70 @@
+"""Applies the catalog commands that place topics in shared groups, deterministically."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cluster.controller.apply_groups import create_groups, refuse_groups
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.model import identity
+from node.store.metadata.shared.commands import ForgetNotices
+from node.store.metadata.shared.model import SHARED_GROUPS, SHARED_TOPICS_MAX, TOPICS_PER_RUN
+from node.store.metadata.topics.commands import CreateTopic
+from node.store.metadata.topics.model import SHARED_TOPIC, Topic, TopicCounters
+from node.store.metadata.topics.tables import TopicTables
+
+NOTICES_PER_COMMAND = 2_000
+
+
+def choose_slot(tables: TopicTables, command: CreateTopic) -> int | CatalogRefused:
+    """Returns the shared group for a new topic. Each of the first topics creates one, with the
+    command's assignment. This is the last step of a creation that can be refused."""
+    counters, pool = tables.shared.counters, tables.shared_groups()
+    if command.partitions != 1:
+        return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message="it has several partitions")
+    if counters.topics >= SHARED_TOPICS_MAX:
+        message = f"the cluster has {SHARED_TOPICS_MAX} shared topics, the maximum"
+        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    factor = command.replication_factor
+    if pool is not None and (pool.partitions == SHARED_GROUPS or pool.replication_factor != factor):
+        return counters.topics_ever // TOPICS_PER_RUN % pool.partitions
+    if refused := refuse_groups(
+        tables, partitions=1, replication_factor=factor, assignment=command.assignment
+    ):
+        return refused if pool is None else counters.topics_ever % pool.partitions
+    pool = pool or _new_pool(tables, command)
+    group_ids = create_groups(
+        tables,
+        owner=pool.number,
+        replication_factor=factor,
+        assignment=command.assignment,
+        first_partition=pool.partitions,
+    )
+    tables.put(replace(pool, partitions=pool.partitions + 1, group_ids=pool.group_ids + group_ids))
+    return pool.partitions
+
+
+def _new_pool(tables: TopicTables, command: CreateTopic) -> Topic:
+    number = tables.take_number("next_topic", of=TopicCounters)
+    return Topic(
+        number=number,
+        topic_id=identity("t", cluster_id=tables.cluster_id, number=number),
+        name=SHARED_TOPIC,
+        partitions=0,
+        replication_factor=command.replication_factor,
+        settings=command.group_settings,
+        settings_version=1,
+        created_at_ms=tables.counters.wall_ms,
+        group_ids=(),
+    )
+
+
+def forget_notices(tables: TopicTables, command: ForgetNotices) -> CatalogReply:
+    counters, slot = tables.shared.counters, command.slot
+    if slot < SHARED_GROUPS:
+        first = counters.first_notices[slot]
+        end = min(command.end, counters.next_notices[slot], first + NOTICES_PER_COMMAND)
+        if end > first:
+            tables.shared.forget_notices(slot, end)
+            tables.changed = True
+    return Done()

@@ -1,0 +1,287 @@
+"""Stores the rows of shared topics in the catalog's pages, and caches those in use.
+
+    t  full topic name              SharedRows
+    #  topic number u64             the topic's name
+    s  subscription number u64      the number of its topic
+    q  queue key                    the number of its topic, unless the key is the topic's name
+    c  namespace                    the number of its shared topics
+    n  slot u8, notice number u64   the number of the topic that the notice names
+
+What the cache holds never affects a result.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from heapq import merge
+from operator import attrgetter
+from typing import Any
+
+from cluster.controller.table import Table
+from cluster.pages import Pages
+from node.store.metadata.objects.model import StoredObject
+from node.store.metadata.shared.model import SharedCounters, SharedRows, slot_of_instance
+from node.store.metadata.topics.model import IdleMark, Subscription, Topic, namespace_of
+
+CACHED_TOPICS_MAX = 8_192
+_NAME_END = b"\xff"  # Names are ASCII.
+_by_number = attrgetter("number")
+
+
+@dataclass(slots=True)
+class SharedTopic:
+    """Holds the rows of one topic. Only SharedTopics may change it."""
+
+    topic: Topic
+    subscriptions: dict[int, Subscription] = field(default_factory=dict)
+    subscription_by_name: dict[str, Subscription] = field(default_factory=dict)
+    objects: dict[str, StoredObject] = field(default_factory=dict)  # by queue key
+    idle_marks: dict[int, IdleMark] = field(default_factory=dict)
+
+    def rows(self) -> SharedRows:
+        return SharedRows(
+            topic=self.topic,
+            subscriptions=tuple(self.subscriptions.values()),
+            objects=tuple(sorted(self.objects.values(), key=_by_number)),
+            idle_marks=tuple(self.idle_marks[number] for number in sorted(self.idle_marks)),
+        )
+
+
+class SharedTopics:
+    """Finds, lists and changes the rows of shared topics. Reads raise CorruptRow.
+
+    `changes` rises with every change. `factor` is the replication factor of the shared groups,
+    which every row shows. `released` receives each topic that has changed or left the cache.
+    """
+
+    def __init__(
+        self,
+        pages: Pages,
+        counters: Table[SharedCounters],
+        decode: Callable[[bytes], Any],
+        released: Callable[[SharedTopic], None],
+    ) -> None:
+        self.changes = self.factor = 0
+        self._pages = pages
+        self._counters = counters
+        self._decode = decode
+        self._released = released
+        self._cached: OrderedDict[int, SharedTopic] = OrderedDict()
+        self._by_name: dict[str, SharedTopic] = {}
+        self._by_subscription: dict[int, SharedTopic] = {}
+        self._unsaved: dict[int, SharedTopic] = {}
+        self._changed: dict[int, Topic] = {}  # by instance id
+
+    @property
+    def counters(self) -> SharedCounters:
+        return self._counters.rows.get(0) or _NO_COUNTERS
+
+    def set_factor(self, factor: int) -> None:
+        if factor != self.factor:
+            self.factor = factor
+            self.changes += 1
+            for one in self._cached.values():
+                one.topic = replace(one.topic, replication_factor=factor)
+                self._released(one)
+
+    # --- lookups ---------------------------------------------------------------------------------
+
+    def numbered(self, number: int) -> SharedTopic | None:
+        if (found := self._cached.get(number)) is not None:
+            self._cached.move_to_end(number)
+            return found
+        name = self._pages.get(b"#" + _u64(number)) if self.factor and number >> 64 == 0 else None
+        return None if name is None else self._load(name)
+
+    def named(self, name: str) -> SharedTopic | None:
+        if (found := self._by_name.get(name)) is not None:
+            self._cached.move_to_end(found.topic.number)
+            return found
+        return self._load(name.encode(errors="replace")) if self.factor else None
+
+    def with_subscription(self, number: int) -> SharedTopic | None:
+        found = self._by_subscription.get(number)
+        return found or (self._referred(b"s" + _u64(number)) if number >> 64 == 0 else None)
+
+    def queue_object(self, key: str) -> StoredObject | None:
+        if (found := self.named(key)) is None or key not in found.objects:
+            found = self._referred(b"q" + key.encode(errors="replace"))
+        return None if found is None else found.objects[key]
+
+    def count_in(self, namespace: str) -> int:
+        page = self._pages.get(b"c" + namespace.encode(errors="replace")) if self.factor else None
+        return int.from_bytes(page or b"")
+
+    def notice(self, slot: int, number: int) -> int:
+        """Returns the number of the topic that an existing notice names."""
+        return int.from_bytes(self._pages.get(_notice_name(slot, number)))
+
+    # --- listings --------------------------------------------------------------------------------
+    # They bypass the cache. An iterator must not be used after the event loop has run.
+
+    def namespaces(self) -> list[str]:
+        return [name[1:].decode() for name, _ in self._scan(b"c", "", "")]
+
+    def names(self, prefix: str = "", after: str = "") -> Iterator[str]:
+        """Yields the full names above `after` that have the prefix, in order, also hidden ones."""
+        return (name[1:].decode() for name, _ in self._scan(b"t", prefix, after))
+
+    def rows(self, prefix: str = "", after: str = "") -> Iterator[SharedRows]:
+        """Yields the rows of the topics that `names` yields."""
+        return (self._rows(value) for _, value in self._scan(b"t", prefix, after))
+
+    def queue_keys(self, prefix: str = "", after: str = "") -> Iterator[str]:
+        """Yields the keys under which shared topics may have queues, in order. Keys may repeat."""
+        others = (name[1:].decode() for name, _ in self._scan(b"q", prefix, after))
+        return merge(self.names(prefix, after), others)
+
+    def _scan(self, kind: bytes, prefix: str, after: str) -> Iterator[tuple[bytes, Any]]:
+        self.save()
+        first = kind + prefix.encode(errors="replace")
+        begin, end = max(first, kind + after.encode(errors="replace") + b"\0"), first + _NAME_END
+        return self._pages.scan(begin, end) if self.factor and begin < end else iter(())
+
+    # --- changes ---------------------------------------------------------------------------------
+
+    def put_topic(self, topic: Topic) -> None:
+        if (one := self.numbered(topic.number)) is None:
+            one = SharedTopic(topic)
+            self._count(topic, 1)
+        else:
+            del self._by_name[one.topic.name]
+            assert one.topic.name == topic.name, f"{one.topic.name} became {topic.name}"
+        one.topic = topic
+        self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
+        self._cached[topic.number] = self._by_name[topic.name] = one
+        self._touch(one)
+
+    def drop_topic(self, one: SharedTopic) -> None:
+        """Deletes a topic that has no other rows left."""
+        topic = one.topic
+        assert not one.subscriptions, f"{topic.name} has subscriptions"
+        self._touch(one)
+        del self._unsaved[topic.number]
+        self._evict(one)
+        self._pages.put(b"#" + _u64(topic.number), None)
+        self._pages.put(b"t" + topic.name.encode(), None)
+        self._count(topic, -1)
+
+    def put(self, one: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
+        self._touch(one)
+        if isinstance(row, Subscription):
+            if row.number not in one.subscriptions:
+                self._pages.put(b"s" + _u64(row.number), _u64(row.topic))
+                self._update(subscriptions=self.counters.subscriptions + 1)
+            one.subscriptions[row.number] = one.subscription_by_name[row.name] = row
+            self._by_subscription[row.number] = one
+        elif isinstance(row, StoredObject):
+            if row.name != one.topic.name:
+                self._pages.put(b"q" + row.name.encode(), _u64(one.topic.number))
+            one.objects[row.name] = row
+        else:
+            one.idle_marks[row.subscription] = row
+
+    def drop(self, one: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
+        self._touch(one)
+        if isinstance(row, Subscription):
+            self._pages.put(b"s" + _u64(row.number), None)
+            self._update(subscriptions=self.counters.subscriptions - 1)
+            del one.subscriptions[row.number], one.subscription_by_name[row.name]
+            del self._by_subscription[row.number]
+        elif isinstance(row, StoredObject):
+            if row.name != one.topic.name:
+                self._pages.put(b"q" + row.name.encode(), None)
+            del one.objects[row.name]
+        else:
+            del one.idle_marks[row.subscription]
+
+    def add_notice(self, topic: Topic) -> None:
+        slot, ends = slot_of_instance(topic.group_ids[0]), list(self.counters.next_notices)
+        self._pages.put(_notice_name(slot, ends[slot]), _u64(topic.number))
+        ends[slot] += 1
+        self._update(next_notices=tuple(ends))
+
+    def forget_notices(self, slot: int, end: int) -> None:
+        firsts = list(self.counters.first_notices)
+        for number in range(firsts[slot], end):
+            self._pages.put(_notice_name(slot, number), None)
+        firsts[slot] = end
+        self._update(first_notices=tuple(firsts))
+
+    def save(self) -> None:
+        """Puts the changed topics into their pages, which allows the cache to evict them."""
+        while self._unsaved:
+            _, one = self._unsaved.popitem()
+            self._pages.put(b"t" + one.topic.name.encode(), one.rows())
+        while len(self._cached) > CACHED_TOPICS_MAX:
+            self._evict(next(iter(self._cached.values())))
+
+    def take_changed(self) -> dict[int, Topic]:
+        """Returns the topics that have changed or were deleted since the last call."""
+        self.save()
+        changed, self._changed = self._changed, {}
+        return changed
+
+    def _touch(self, one: SharedTopic) -> None:
+        self.changes += 1
+        if one.topic.number not in self._unsaved:
+            self._released(one)
+        self._unsaved[one.topic.number] = one
+        self._changed[one.topic.group_ids[0]] = one.topic
+
+    def _count(self, topic: Topic, step: int) -> None:
+        namespace, counters = namespace_of(topic.name), self.counters
+        count = self.count_in(namespace) + step
+        self._pages.put(b"c" + namespace.encode(), _u64(count) if count else None)
+        self._update(topics=counters.topics + step, topics_ever=counters.topics_ever + (step > 0))
+
+    def _update(self, **values: Any) -> None:
+        self._counters.put(replace(self.counters, **values))
+
+    # --- the cache -------------------------------------------------------------------------------
+
+    def _referred(self, name: bytes) -> SharedTopic | None:
+        number = self._pages.get(name) if self.factor else None
+        return None if number is None else self.numbered(int.from_bytes(number))
+
+    def _rows(self, value: SharedRows | bytes) -> SharedRows:
+        rows: SharedRows = value if isinstance(value, SharedRows) else self._decode(value)
+        if rows.topic.replication_factor == self.factor:
+            return rows
+        return replace(rows, topic=replace(rows.topic, replication_factor=self.factor))
+
+    def _load(self, name: bytes) -> SharedTopic | None:
+        if (value := self._pages.get(b"t" + name)) is None:
+            return None
+        if not self._unsaved:  # Otherwise a command is under way, and may hold cached topics.
+            self.save()
+        rows = self._rows(value)
+        one = SharedTopic(
+            rows.topic,
+            {row.number: row for row in rows.subscriptions},
+            {row.name: row for row in rows.subscriptions},
+            {row.name: row for row in rows.objects},
+            {row.subscription: row for row in rows.idle_marks},
+        )
+        self._cached[one.topic.number] = self._by_name[one.topic.name] = one
+        self._by_subscription.update(dict.fromkeys(one.subscriptions, one))
+        return one
+
+    def _evict(self, one: SharedTopic) -> None:
+        del self._cached[one.topic.number], self._by_name[one.topic.name]
+        for number in one.subscriptions:
+            del self._by_subscription[number]
+        self._released(one)
+
+
+_NO_COUNTERS = SharedCounters()
+
+
+def _u64(number: int) -> bytes:
+    return number.to_bytes(8)
+
+
+def _notice_name(slot: int, number: int) -> bytes:
+    return b"n" + slot.to_bytes(1) + _u64(number)

@@ -1,0 +1,109 @@
+"""Lets the services use an instance of a shared group as if it had a Raft group of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from cluster.api import Group, NotLeader, Throttled
+from cluster.interfaces import Configuration
+from node.store.replica.instance import InstanceStore
+from node.store.replica.shared_store import SharedStore, for_instance
+
+# An instance may fill only a part of its group's window, so that a flood leaves room for others.
+UNAPPLIED_BYTES_MAX = 4 << 20
+_SMALL_BYTES_MAX = 1 << 10  # Such commands always pass, because they free what a flood occupies.
+
+
+class InstanceGroup:
+    """Offers the part of `Group` that services use, until `end` is called.
+
+    Indexes are the instance's own. `ended` is called once. `used_at` is a time of the event loop.
+    """
+
+    def __init__(
+        self, host: Group, shared: SharedStore, number: int, ended: Callable[[InstanceGroup], None]
+    ) -> None:
+        self.host = host
+        self.shared = shared
+        self.store: InstanceStore = shared.instance(number)
+        self.group_id = self.store.group_id
+        self._now = asyncio.get_running_loop().time
+        self.used_at = self._now()
+        self._ended = ended
+        self._end_reason: BaseException | None = None
+        self._proposed_term = self._proposed_index = self._proposed_bytes = 0
+        shared.held[number] = self.store, self.end
+        self.store.set_leader_term(shared.leader_term)
+
+    def end(self) -> None:
+        """Makes the instance look like a replica that was removed from this node."""
+        if self._end_reason is None:
+            self._end_reason = ConnectionError("the partition was unloaded")
+            self.shared.release(self.store.number)
+            self._ended(self)
+
+    def touch(self) -> None:
+        self.used_at = self._now()
+
+    @property
+    def failure(self) -> BaseException | None:
+        return self._end_reason or self.host.failure
+
+    @property
+    def is_leader(self) -> bool:
+        return self._end_reason is None and self.host.is_leader
+
+    @property
+    def term(self) -> int:
+        return self.host.term
+
+    @property
+    def elected_term(self) -> int:
+        return self.host.elected_term if self._end_reason is None else 0
+
+    @property
+    def replica_id(self) -> int:
+        return self.host.replica_id
+
+    @property
+    def configuration(self) -> Configuration:
+        return self.host.configuration
+
+    @property
+    def applied_index(self) -> int:
+        return self.store.machine.applied_index
+
+    @property
+    def last_index(self) -> int:
+        """The index of the last command that this leader has proposed or applied."""
+        is_current = self._proposed_term == self.host.term
+        return self._proposed_index if is_current else self.applied_index
+
+    def propose(
+        self, data: bytes, command: object = None, *, expected_term: int = 0
+    ) -> asyncio.Future[object]:
+        """Works like `Group.propose`."""
+        if not self.is_leader:
+            raise NotLeader("this replica does not lead")
+        store = self.store
+        if self._proposed_term != self.host.term:  # A leader has applied all earlier entries.
+            self._proposed_term, self._proposed_index = self.host.term, self.applied_index
+            self._proposed_bytes = store.applied_bytes
+        unapplied = self._proposed_bytes - store.applied_bytes
+        if unapplied >= UNAPPLIED_BYTES_MAX and len(data) > _SMALL_BYTES_MAX:
+            raise Throttled(f"{unapplied} bytes wait for a quorum, at most {UNAPPLIED_BYTES_MAX}")
+        entry = for_instance(store.number, data)
+        future = self.host.propose(entry, command, expected_term=expected_term)
+        self._proposed_index += 1
+        self._proposed_bytes += len(data)
+        self.used_at = self._now()
+        return future
+
+    async def read_index(self) -> int:
+        """Works like `Group.read_index`."""
+        self.touch()
+        await self.host.read_index()
+        if self._end_reason is not None:
+            raise NotLeader(str(self._end_reason))
+        return self.applied_index

@@ -1,0 +1,299 @@
+"""Is the state machine of a shared group, which hosts the partitions of many topics.
+
+An entry is a command for one instance, a change of several instances, or an ordinary command for
+the group's own partition, which has no records. Applying a command loads its instance, and a
+checkpoint allows it to be unloaded again. What a replica has loaded never changes a result.
+
+An instance is *awake* from its first command or a wake-up until the leader *parks* it with the time
+of its next work. A new leader therefore loads only those that are awake or due. Besides the pages
+of instance.py, the group has these:
+
+    g                                    SharedGroupState
+    d  wall time u64, topic number u64   the instance is due
+    w  topic number u64                  its time in the former
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import Any
+
+from cluster.interfaces import CheckpointMeta, Engine, Entry, EntryKind, FrozenState, WriteBatch
+from cluster.pages import Pages
+from node.partition.machine import PartitionMachine
+from node.partition.state import FrozenPartition
+from node.store.replica.instance import (
+    InstanceIndex,
+    InstanceStore,
+    Segment,
+    head_name,
+    segment_name,
+    stored_machine,
+)
+from node.store.replica.store import PartitionStore, is_recovery
+from node.store.storage.checkpoints import CheckpointStore
+from node.store.storage.record_index import OFFSET_MAX
+from node.v1.shared_pb2 import InstanceChanges, InstanceHead, SharedGroupState
+
+_FOR_INSTANCE, _CHANGES = 1, 2  # An ordinary command begins with another byte.
+_ADDRESS = struct.Struct("<BQ")  # the first of these, and the topic's number
+_STATE = b"g"
+# A checkpoint is requested after this many loads, which bounds memory and the work of a replay.
+LOADS_PER_CHECKPOINT = 128
+SPARE_INSTANCES = 64  # So many stay loaded although nothing needs them.
+_LARGE_KEPT_MS = 60_000  # An instance with large segments takes long to load again.
+
+
+def for_instance(number: int, command: bytes) -> bytes:
+    """Returns the data of the entry that carries an encoded command of an instance."""
+    return _ADDRESS.pack(_FOR_INSTANCE, number) + command
+
+
+def encode_changes(changes: InstanceChanges) -> bytes:
+    return _CHANGES.to_bytes() + changes.SerializeToString()
+
+
+class _Frozen:
+    def __init__(self, own: FrozenState, pages: Iterator[Segment]) -> None:
+        self.applied_index, self.live_index = own.applied_index, own.live_index
+        self._segments = chain(own.changed_segments(), pages)
+
+    def changed_segments(self) -> Iterator[Segment]:
+        return self._segments
+
+
+class SharedStore(PartitionStore):
+    """Implements Machine for a shared group.
+
+    - `id_of(number)` returns the id of a topic's instance.
+    - `held` has the instances that this node's services use, with the function that ends such a
+      use. Only they follow the group's leadership.
+    - `may_create` is set by a leader whose catalog is current. With an older catalog, it could take
+      a deleted instance for a new one.
+    """
+
+    def __init__(
+        self,
+        *,
+        reader: Engine,
+        checkpoints: CheckpointStore,
+        id_of: Callable[[int], int],
+        **arguments: Any,
+    ) -> None:
+        super().__init__(reader=reader, **arguments)
+        self.id_of = id_of
+        self.awake: dict[int, None] = {}
+        self.held: dict[int, tuple[InstanceStore, Callable[[], None]]] = {}
+        self.may_create = False
+        self.pages = Pages()
+        self.pages.attach(checkpoints)
+        self._engine = reader
+        self._checkpoints = checkpoints
+        self._arguments = {
+            name: value
+            for name, value in arguments.items()
+            if name not in ("group_id", "is_only_partition")
+        }
+        self._recoveries = self._loads = 0
+        self._loaded: OrderedDict[int, InstanceStore] = OrderedDict()
+        self._changed: dict[int, InstanceStore] = {}
+        self._saving: dict[int, InstanceStore] = {}  # by the checkpoint that is being built
+        self._deleted: list[tuple[int, InstanceStore | InstanceHead]] = []  # Pages are left.
+
+    @property
+    def loaded_count(self) -> int:
+        return len(self._loaded)
+
+    # --- cluster.interfaces.Machine --------------------------------------------------------------
+
+    def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
+        replies, applied = list[object](), list[InstanceStore]()
+        for entry in entries:
+            data = entry.data
+            tag = data[0] if entry.kind == EntryKind.COMMAND else 0
+            if tag == _FOR_INSTANCE:
+                self.machine.skip(entry.index)
+                _, number = _ADDRESS.unpack_from(data)
+                store = self._changed[number] = self.instance(number)
+                self.awake[number] = None
+                applied.append(store)
+                replies.append(store.apply_command(entry, data[_ADDRESS.size :], batch))
+            elif tag == _CHANGES:
+                self.machine.skip(entry.index)
+                self._change(InstanceChanges.FromString(bytes(data[1:])), batch)
+                replies.append(None)
+            else:
+                replies += super().apply((entry,), batch)
+                if not tag and is_recovery(entry, self._log.term(entry.index - 1)):
+                    self._recoveries += 1
+                    for store in self._loaded.values():
+                        self._follow_recoveries(store)
+        for store in applied:
+            store.index.unwritten.clear()
+        return replies
+
+    @property
+    def is_watched(self) -> bool:
+        return bool(self.held)
+
+    def freeze(self) -> FrozenState:
+        state = SharedGroupState(awake=self.awake, recoveries=self._recoveries)
+        self.pages.put(_STATE, state.SerializeToString())
+        self._saving, self._changed, self._loads = self._changed, {}, 0
+        deleted, self._deleted = self._deleted, []
+        frozen = [(store, store.machine.freeze()) for store in self._saving.values()]
+        saved = self._save(deleted, frozen, self._recoveries)
+        return _Frozen(super().freeze(), chain(self.pages.freeze(), saved))
+
+    def _save(
+        self,
+        deleted: Sequence[tuple[int, InstanceStore | InstanceHead]],
+        frozen: list[tuple[InstanceStore, FrozenPartition]],
+        recoveries: int,
+    ) -> Iterator[Segment]:
+        for number, gone in deleted:
+            for name in gone.paged_names:
+                yield self.pages.add_frozen(segment_name(number, name), None)
+        while frozen:
+            store, state = frozen.pop()
+            yield from store.save(state, recoveries, self.pages)
+            del self._saving[store.number]
+        self.unload_unused()
+
+    def _adopt(self, meta: CheckpointMeta | None, machine: PartitionMachine) -> None:
+        self.end_uses()
+        self.pages.reset()
+        state = SharedGroupState.FromString(self.pages.get(_STATE) or b"")
+        self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries
+        self._loaded, self._changed, self._deleted = OrderedDict(), {}, []
+        super()._adopt(meta, machine)
+
+    def set_leader_term(self, term: int) -> None:
+        super().set_leader_term(term)
+        self.may_create = False
+        for store, end_use in list(self.held.values()):
+            if store.machine.applied_index:
+                store.set_leader_term(term)
+            else:
+                end_use()
+
+    def end_uses(self) -> None:
+        for _, end_use in list(self.held.values()):
+            end_use()
+
+    # --- instances -------------------------------------------------------------------------------
+
+    def instance(self, number: int) -> InstanceStore:
+        """Returns an instance, which is empty if it has had no command. Raises CorruptRow."""
+        if (store := self._loaded.get(number)) is not None:
+            self._loaded.move_to_end(number)
+        else:
+            store = self._loaded[number] = self._read(number)
+            self._loads += 1
+            if self._loads % LOADS_PER_CHECKPOINT == 0 and self._changed:
+                self.pages.request_checkpoint()
+        store.used_at_ms = self._clock.monotonic_ms()
+        return store
+
+    def exists(self, number: int) -> bool:
+        """Returns whether the instance has had a command. Raises CorruptRow."""
+        if (store := self._loaded.get(number)) is not None:
+            return store.machine.applied_index > 0
+        return self.pages.get(head_name(number)) is not None
+
+    def _read(self, number: int) -> InstanceStore:
+        if is_new := (data := self.pages.get(head_name(number))) is None:
+            head = InstanceHead()  # The lost replicas may have created it.
+            machine = PartitionMachine(self.machine.machine_version)
+        else:
+            head = InstanceHead.FromString(data)
+            machine = stored_machine(number, head, self.pages)
+        store = InstanceStore(
+            number,
+            head,
+            group_id=self.id_of(number),
+            reader=self._engine,
+            machine=machine,
+            index=self._new_index(number, is_new=is_new),
+            **self._arguments,
+        )
+        self._follow_recoveries(store)
+        return store
+
+    def _new_index(self, number: int, *, is_new: bool = False) -> InstanceIndex:
+        prefix = self._checkpoints.page_key(head_name(number))
+        return InstanceIndex(self._engine, prefix, is_new=is_new)
+
+    def _follow_recoveries(self, store: InstanceStore) -> None:
+        for _ in range(self._recoveries - store.recoveries):
+            store.machine.lost_majority()
+        store.recoveries = self._recoveries
+
+    def unload_unused(self) -> None:
+        """Unloads the least recently used of the instances that are saved and not held."""
+        needed = self.held, self._changed, self._saving
+        unused = [one for n, one in self._loaded.items() if not any(n in among for among in needed)]
+        kept_since_ms = self._clock.monotonic_ms() - _LARGE_KEPT_MS
+        for store in unused[: max(0, len(unused) - SPARE_INSTANCES)]:
+            if store.used_at_ms < kept_since_ms or not store.paged_names:
+                del self._loaded[store.number]
+
+    def release(self, number: int) -> None:
+        """Ends the use of an instance, and unloads it if it is saved."""
+        store, _ = self.held.pop(number)
+        store.set_leader_term(0)
+        is_saved = number not in self._changed and number not in self._saving
+        if is_saved and not store.paged_names and self._loaded.get(number) is store:
+            del self._loaded[number]
+
+    def _change(self, changes: InstanceChanges, batch: WriteBatch) -> None:
+        for number, due_at_ms in zip(changes.parked, changes.due_at_ms, strict=True):
+            self.awake.pop(number, None)
+            self._set_due(number, due_at_ms)
+        self.awake.update(dict.fromkeys(changes.woken))
+        for number in changes.deleted:
+            self._delete(number, batch)
+
+    def _delete(self, number: int, batch: WriteBatch) -> None:
+        if number in self.held:
+            self.held[number][1]()
+        self.awake.pop(number, None)
+        self._set_due(number, 0)
+        self._changed.pop(number, None)
+        if (store := self._loaded.pop(number, None)) is not None:
+            self._deleted.append((number, store))
+        elif (data := self.pages.get(head_name(number))) is not None:
+            self._deleted.append((number, InstanceHead.FromString(data)))
+        else:
+            return
+        if len(self._deleted) >= LOADS_PER_CHECKPOINT:
+            self.pages.request_checkpoint()
+        self.pages.put(head_name(number), None)
+        (store.index if store else self._new_index(number)).delete(batch, 0, OFFSET_MAX)
+
+    # --- the index by due time -------------------------------------------------------------------
+
+    def due_at_ms(self, number: int) -> int:
+        """Returns the time with which the instance was last parked, or 0 for none."""
+        return int.from_bytes(self.pages.get(b"w" + number.to_bytes(8)) or b"")
+
+    def due_from(self, time_ms: int, number: int) -> Iterator[tuple[int, int]]:
+        """Yields the times and the instances from this pair on, in order."""
+        for name, _ in self.pages.scan(_due_name(time_ms, number), b"e"):
+            yield int.from_bytes(name[1:9]), int.from_bytes(name[9:])
+
+    def _set_due(self, number: int, due_at_ms: int) -> None:
+        if (old_ms := self.due_at_ms(number)) == due_at_ms:
+            return
+        if old_ms:
+            self.pages.put(_due_name(old_ms, number), None)
+        if due_at_ms:
+            self.pages.put(_due_name(due_at_ms, number), b"")
+        self.pages.put(b"w" + number.to_bytes(8), due_at_ms.to_bytes(8) if due_at_ms else None)
+
+
+def _due_name(time_ms: int, number: int) -> bytes:
+    return b"d" + time_ms.to_bytes(8) + number.to_bytes(8)

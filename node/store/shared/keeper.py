@@ -1,0 +1,223 @@
+"""Makes the leader of a shared group act for the instances that no client is using.
+
+It handles the catalog's notices, loads the instances that are awake or due, and parks those that
+have been unloaded. All of that follows from replicated state, so a new leader simply continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from itertools import islice
+
+from cluster.api import (
+    Changes,
+    Cluster,
+    ControllerUnavailable,
+    ProposalLost,
+    ProposalOutcomeUnknown,
+    RaftRefused,
+)
+from cluster.interfaces import CorruptRow
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import wait_at_most
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.shared.commands import ForgetNotices
+from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.shared_store import SharedStore, encode_changes
+from node.store.shared.instances import Instances
+from node.v1.shared_pb2 import InstanceChanges
+
+_PAUSE_S = 0.1  # Changes that arrive within it share an entry.
+_WAIT_S_MAX = 60.0  # The clock may jump meanwhile.
+_CONTROLLER_MS = 1_000
+_CHANGES_PER_ENTRY = 128  # of each kind
+_LOADS_PER_ROUND = 32
+# A group has at most this many instances loaded for their own sake, within the last _SETTLE_S.
+_UNSETTLED_MAX = 64
+_SETTLE_S = 10.0
+_SAME_DUE_MS = 1_000
+FORGET_NOTICES_MIN = 128
+
+
+class SharedKeepers:
+    """Runs a keeper for each shared group that this node leads."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        catalog: TopicCatalog,
+        replicas: LocalReplicas,
+        instances: Instances,
+        tasks: TaskGroup,
+    ) -> None:
+        self._cluster = cluster
+        self._catalog = catalog
+        self._replicas = replicas
+        self._instances = instances
+        self._tasks = tasks
+        self._keepers: dict[int, _Keeper] = {}  # by group
+        instances.parked = self._park
+        cluster.watch_leaders(self._leader_changed)
+        cluster.on_change(self._catalog_changed)
+
+    def _leader_changed(self, group_id: int) -> None:
+        keeper, host = self._keepers.get(group_id), self._replicas.get(group_id)
+        if keeper is not None and not keeper.leads:
+            self._keepers.pop(group_id).woken.set()
+        is_led = host and isinstance(host.store, SharedStore) and host.store.leader_term
+        if host and is_led and group_id not in self._keepers:
+            keeper = _Keeper(self._cluster, self._catalog, self._instances, host)
+            with suppress(TaskGroupClosing):
+                self._tasks.start(keeper.run(), name=f"keeper-{group_id}")
+                self._keepers[group_id] = keeper
+
+    def _catalog_changed(self, _changes: Changes) -> None:
+        for keeper in self._keepers.values():
+            if keeper.has_notices:
+                keeper.woken.set()
+
+    def _park(self, group_id: int, number: int, due_at_ms: int) -> None:
+        if (keeper := self._keepers.get(group_id)) is not None:
+            keeper.parking[number] = due_at_ms
+            keeper.woken.set()
+
+
+class _Keeper:
+    """Serves one group for one term. `parking` has the due times of unloaded instances."""
+
+    def __init__(
+        self, cluster: Cluster, catalog: TopicCatalog, instances: Instances, host: LocalReplica
+    ) -> None:
+        assert isinstance(host.store, SharedStore)
+        self.woken = asyncio.Event()
+        self.parking: dict[int, int] = {}
+        self._cluster = cluster
+        self._catalog = catalog
+        self._instances = instances
+        self._host, self._store, self._slot = host, host.store, host.partition
+        self._term = host.store.leader_term
+        self._handled_notices = 0
+        self._to_load = dict(self._store.awake)
+        self._to_delete: dict[int, None] = {}
+        self._next_due = 0, 0  # The index has been followed up to this time and instance.
+        self._unsettled: dict[int, float] = {}  # loop times
+
+    @property
+    def leads(self) -> bool:
+        return self._store.leader_term == self._term and self._host.group.failure is None
+
+    @property
+    def has_notices(self) -> bool:
+        return bool(self._notices())
+
+    def _notices(self) -> range:
+        counters = self._catalog.shared.counters
+        first = max(self._handled_notices, counters.first_notices[self._slot])
+        return range(first, counters.next_notices[self._slot])
+
+    async def run(self) -> None:
+        while self.leads:
+            self.woken.clear()
+            wait_s: float | None = 0.0
+            with suppress(RaftRefused, ProposalLost, ProposalOutcomeUnknown, CorruptRow):
+                await self._catch_up()
+                await self._propose_changes()
+                wait_s = self._load_some() if self.leads else 0.0
+                await self._forget_notices()
+            if self.parking or self._to_delete or self.has_notices or not self._store.may_create:
+                wait_s = 0.0
+            if wait_s is None:
+                await self.woken.wait()
+            elif wait_s:
+                await wait_at_most(wait_s, self.woken.wait())
+            await asyncio.sleep(_PAUSE_S if self._store.may_create else 0)
+
+    async def _catch_up(self) -> None:
+        if not self._store.may_create:
+            with suppress(ControllerUnavailable):
+                await self._cluster.controller.refresh(timeout_ms=_CONTROLLER_MS)
+                if self.leads:
+                    self._store.may_create = True
+
+    async def _propose_changes(self) -> None:
+        if not self.leads:
+            return
+        store, changes = self._store, InstanceChanges()
+        parking = dict(islice(self.parking.items(), _CHANGES_PER_ENTRY))
+        for number, due_at_ms in parking.items():
+            if number not in store.held and self._changes_parking(number, due_at_ms):
+                changes.parked.append(number)
+                changes.due_at_ms.append(due_at_ms)
+                self._next_due = min(self._next_due, (due_at_ms, 0) if due_at_ms else _NEVER)
+        notices = self._notices()[:_CHANGES_PER_ENTRY]
+        for number in dict.fromkeys(self._catalog.shared.notice(self._slot, n) for n in notices):
+            if self._catalog.topic(number) is None:
+                self._to_delete[number] = None
+            elif number not in store.held or number not in store.awake:
+                changes.woken.append(number)
+        changes.deleted.extend(islice(self._to_delete, _CHANGES_PER_ENTRY))
+        if changes.ByteSize():
+            await self._host.group.propose(encode_changes(changes), expected_term=self._term)
+        self._handled_notices = max(self._handled_notices, notices.stop)
+        for number, due_at_ms in parking.items():
+            if self.parking.get(number) == due_at_ms and not self._is_parked_again(number, changes):
+                del self.parking[number]
+        for number in changes.deleted:
+            del self._to_delete[number]
+        self._to_load.update(dict.fromkeys(changes.woken))
+
+    def _changes_parking(self, number: int, due_at_ms: int) -> bool:
+        """A read loads an instance without waking it, and needs no entry afterwards either."""
+        if number in self._store.awake:
+            return True
+        stored_ms = self._store.due_at_ms(number)
+        is_ahead = not stored_ms or (stored_ms, number) >= self._next_due
+        return not is_ahead or abs(stored_ms - due_at_ms) > _SAME_DUE_MS
+
+    def _is_parked_again(self, number: int, changes: InstanceChanges) -> bool:
+        """Returns whether it was used and unloaded once more while the entry was replicated."""
+        store = self._store
+        return number in store.awake and number not in store.held and number not in changes.woken
+
+    def _load_some(self) -> float | None:
+        """Returns how long there is nothing more to load, or None if nothing is due at all."""
+        store, now = self._store, asyncio.get_running_loop().time()
+        self._unsettled = {
+            n: at for n, at in self._unsettled.items() if n in store.held and now - at < _SETTLE_S
+        }
+        room = min(_LOADS_PER_ROUND, _UNSETTLED_MAX - len(self._unsettled))
+        wait_s = self._take_due(room)
+        for number in list(islice(self._to_load, room)):
+            del self._to_load[number]
+            if number in store.held:
+                continue
+            if self._instances.get(store.id_of(number), is_brief=True) is not None:
+                self._unsettled[number] = now
+            elif not store.may_create:
+                self._to_load[number] = None
+            elif self._catalog.is_group_deleted(store.id_of(number)):
+                self._to_delete[number] = None
+        return 0.0 if self._to_load else wait_s
+
+    def _take_due(self, count: int) -> float | None:
+        """Puts up to `count` due instances ahead of those that are merely awake."""
+        now_ms, due, wait_s = self._cluster.time.now_ms(), dict[int, None](), None
+        for due_at_ms, number in self._store.due_from(*self._next_due):
+            if due_at_ms > now_ms or len(due) >= count:
+                wait_s = min(max(0.0, (due_at_ms - now_ms) / 1000), _WAIT_S_MAX)
+                break
+            due[number], self._next_due = None, (due_at_ms, number + 1)
+        if due:
+            self._to_load = due | self._to_load
+        return wait_s
+
+    async def _forget_notices(self) -> None:
+        first = self._catalog.shared.counters.first_notices[self._slot]
+        if self._handled_notices - first >= FORGET_NOTICES_MIN:
+            command = ForgetNotices(slot=self._slot, end=self._handled_notices)
+            with suppress(ControllerUnavailable):
+                await self._cluster.controller.propose(command, timeout_ms=_CONTROLLER_MS)
+
+
+_NEVER = 1 << 63, 0

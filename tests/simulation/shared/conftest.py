@@ -1,0 +1,17 @@
+import pytest
+
+from node.store.metadata.shared import apply, rows
+from node.store.replica import shared_store
+from node.store.shared import instances, keeper
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    """A few topics then share groups, leave the caches and are unloaded."""
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 2)
+    monkeypatch.setattr(apply, "TOPICS_PER_RUN", 2)
+    monkeypatch.setattr(rows, "CACHED_TOPICS_MAX", 3)
+    monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 4)
+    monkeypatch.setattr(shared_store, "SPARE_INSTANCES", 1)
+    monkeypatch.setattr(instances, "IDLE_S", 1.0)
+    monkeypatch.setattr(keeper, "FORGET_NOTICES_MIN", 2)
