@@ -11,7 +11,6 @@ PROBE --success--> REPLICATE --rejection, loss--> PROBE --compacted--> SNAPSHOT 
 
 from __future__ import annotations
 
-from collections import deque
 from enum import Enum
 
 
@@ -52,7 +51,7 @@ class Progress:
         self.state = ProgressState.PROBE
         self.match_index = match_index
         self.next_index = next_index
-        self.inflight: deque[tuple[int, int]] = deque()  # (last index, data bytes) per message
+        self.inflight: list[tuple[int, int]] = []  # (last index, data bytes) per message
         self.inflight_bytes = 0
         self.recent_active = False
         self.snapshot_index = 0
@@ -139,7 +138,7 @@ class Progress:
         if index >= self.next_index:
             self.next_index = index + 1
         while self.inflight and self.inflight[0][0] <= index:
-            self.inflight_bytes -= self.inflight.popleft()[1]
+            self.inflight_bytes -= self.inflight.pop(0)[1]
         assert self.match_index < self.next_index, (
             f"match {self.match_index} >= next {self.next_index}"
         )

@@ -36,7 +36,7 @@ class BucketTable(Generic[Key, Row]):
         self._decode = decode
         # Buckets are created on demand: a node may have 10,000 partitions, most without rows.
         self._buckets: dict[int, dict[Key, Row]] = {}
-        self._dirty = bytearray(bucket_count)
+        self._dirty: dict[int, None] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -56,20 +56,19 @@ class BucketTable(Generic[Key, Row]):
 
     def _change(self, bucket: int) -> dict[Key, Row]:
         """Marks a bucket as changed, and returns its rows for modification."""
-        self._dirty[bucket] = 1
+        self._dirty[bucket] = None
         return self._buckets.setdefault(bucket, {})
 
     def mark_all_changed(self) -> None:
-        self._dirty = bytearray(b"\1" * self.bucket_count)
+        self._dirty = dict.fromkeys(range(self.bucket_count))
 
     def freeze(self) -> list[FrozenSegment]:
         frozen: list[FrozenSegment] = []
-        for bucket, dirty in enumerate(self._dirty):
-            if dirty:
-                rows = dict(self._rows(bucket))
-                name = self._prefix + b"%02x" % bucket
-                frozen.append((name, partial(self._encode, rows) if rows else None))
-        self._dirty = bytearray(self.bucket_count)
+        for bucket in sorted(self._dirty):
+            rows = dict(self._rows(bucket))
+            name = self._prefix + b"%02x" % bucket
+            frozen.append((name, partial(self._encode, rows) if rows else None))
+        self._dirty = {}
         return frozen
 
     def restore(self, name: bytes, data: bytes) -> None:

@@ -126,6 +126,13 @@ class PartitionStore:
     - `attention` is shared by all stores.
     """
 
+    # With over 30 attributes in it, each store's dictionary would take 1.3 KB more.
+    __slots__ = (
+        *("__dict__", "__weakref__", "_attention", "_clock", "_clock_offset_ms", "_counters"),
+        *("_log", "_reader", "_request_correction", "_unconfirmed_ms", "_uptime_since_ms"),
+        *("group_id", "index", "leader_term", "machine"),
+    )
+
     def __init__(
         self,
         *,

@@ -3,7 +3,6 @@ covers their effects, only slightly lagging replicas need them."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
 from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES
@@ -21,8 +20,8 @@ class FinishedEntries:
 
     def __init__(self, unknown: range = range(0)) -> None:
         self.unknown = unknown
-        self._found: deque[list[int]] = deque()  # [first, last, bytes], found in `unknown`
-        self._runs: deque[list[int]] = deque()
+        self._found: list[list[int]] = []  # [first, last, bytes], found in `unknown`
+        self._runs: list[list[int]] = []
         self._trimmed: list[tuple[int, int, int]] = []  # (first, last, bytes), in any order
 
     def add(self, index: int, size: int) -> None:
@@ -66,10 +65,9 @@ class FinishedEntries:
         Call this before `find`, while `unknown` still covers all entries that the log had itself.
         Later entries came from a catch-up, which fetched part of a hole only if it was not one yet.
         """
+        self._runs[:0] = ([first, last, 1] for first, last in holes if first >= self.unknown.stop)
         for first, last in reversed(holes):
-            if first >= self.unknown.stop:
-                self._runs.appendleft([first, last, 1])
-            elif size := stored_bytes(first, last):
+            if first < self.unknown.stop and (size := stored_bytes(first, last)):
                 self.trimmed(first, last, size)
 
     def bytes_below(self, below: int) -> int:
@@ -91,15 +89,17 @@ class FinishedEntries:
                 kept.append((below, last, size - _run_bytes_below(first, last, size, below)))
         self._trimmed = kept
         for runs in (self._found, self._runs):
-            while runs and runs[0][0] < below and len(taken) < count_max:
-                first, last, size = run = runs[0]
+            done = 0
+            while done < len(runs) and runs[done][0] < below and len(taken) < count_max:
+                first, last, size = run = runs[done]
                 if last < below:
-                    runs.popleft()
+                    done += 1
                     taken.append((first, last, size))
                     continue
                 part = _run_bytes_below(first, last, size, below)
                 taken.append((first, below - 1, part))
                 run[0], run[2] = below, size - part
+            del runs[:done]
         return taken
 
 
