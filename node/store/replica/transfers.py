@@ -1,0 +1,45 @@
+"""Remembers in which instances of a shared group a backup may have missed a transfer of records."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from itertools import takewhile
+
+from node.partition.machine import PartitionMachine
+
+INSTANCES_MAX = 2_048  # of each kind. A backup asks every few seconds.
+
+Marks = tuple[int, object]
+
+
+def marks_of(machine: PartitionMachine) -> Marks:
+    return machine.letters_end, machine.transactions.last_ended()
+
+
+class RecentTransfers:
+    """Has the instances that have received a dead letter or ended a transaction, each with the
+    index of the last such entry. It is complete for the entries above `floor`.
+
+    Every replica keeps it in memory, so that it survives a change of the leader.
+    """
+
+    def __init__(self, floor: int = 0) -> None:
+        self.floor = floor
+        self.letters: OrderedDict[int, int] = OrderedDict()
+        self.transactions: OrderedDict[int, int] = OrderedDict()
+
+    def note(self, number: int, index: int, before: Marks, machine: PartitionMachine) -> None:
+        """Takes the marks that the instance had before the entry was applied."""
+        if (after := marks_of(machine)) == before:
+            return
+        for table, old, new in zip((self.letters, self.transactions), before, after, strict=True):
+            if old != new:
+                table[number] = index
+                table.move_to_end(number)
+                if len(table) > INSTANCES_MAX:
+                    self.floor = max(self.floor, table.popitem(last=False)[1])
+
+
+def above(table: OrderedDict[int, int], index: int) -> Iterator[tuple[int, int]]:
+    return takewhile(lambda item: item[1] > index, reversed(table.items()))
