@@ -142,7 +142,9 @@ async def store_once(
     assert append.origin is not None, "a repeat could not be detected"
     while True:
         router.refuse_if_full(local, disk_full=disk.full)
-        if asyncio.get_running_loop().time() < local.letters_held_until:
+        host = router.instances.host(local.group_id) or local
+        held_until = max(local.letters_held_until, host.letters_held_until)
+        if asyncio.get_running_loop().time() < held_until:
             raise RequestRefused("THROTTLED", "a backup is capturing the partition")
         append.stamp = local.store.stamp()
         if gate(local, append):

@@ -42,6 +42,8 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, FailedAttempt
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.restore.apply import hidden_shared_count
+from node.store.metadata.restore.commands import restore_of
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.local import LocalReplica
@@ -205,8 +207,10 @@ class DeadLetterMover:
 
     def _check_restored(self, namespace: str, source: Topic) -> None:
         """A restore reveals its topics one by one, and a hidden queue is on no route."""
+        if source.restored_by and hidden_shared_count(self._router.catalog, source):
+            raise RequestRefused("OPERATION_CONFLICT", "some queues are not restored yet")
         for other in self._router.catalog.topics_in(namespace) if source.restored_by else ():
-            if other.is_hidden and _restore_of(other) == _restore_of(source):
+            if other.is_hidden and restore_of(other) == restore_of(source):
                 raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
 
     def _with_headers(
@@ -242,11 +246,6 @@ class DeadLetterMover:
                 *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
             ]
         )
-
-
-def _restore_of(topic: Topic) -> str:
-    """Returns the topic's restore mark without its last word, which is its original id."""
-    return topic.restored_by.rpartition(" ")[0]
 
 
 def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:

@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import reduce
 
+from cluster.controller.catalog import Handlers
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata.objects.apply import import_objects
+from node.store.metadata.objects.commands import ImportObjects
 from node.store.metadata.restore import commands as r
 from node.store.metadata.security.model import (
     ACLS_MAX,
@@ -15,13 +18,20 @@ from node.store.metadata.security.model import (
     is_user_principal,
 )
 from node.store.metadata.security.tables import SecurityTables
-from node.store.metadata.topics.apply import create_topic, delete_topic
-from node.store.metadata.topics.commands import DeleteTopic, TopicCreated, TopicReason
+from node.store.metadata.topics.apply import create_subscription, create_topic, delete_topic
+from node.store.metadata.topics.commands import (
+    CreateTopic,
+    DeleteTopic,
+    SubscriptionCreated,
+    TopicCreated,
+    TopicReason,
+)
 from node.store.metadata.topics.growth import grown
 from node.store.metadata.topics.model import (
     NAMED_PRODUCERS_MAX,
     NUMBER_MAX,
     NamedProducer,
+    Topic,
     TopicCounters,
 )
 
@@ -40,9 +50,11 @@ def create_hidden_topic(tables: SecurityTables, command: r.CreateHiddenTopic) ->
         if command.growths:
             topic = replace(topic, partitions=len(command.growths[0].boundary_offsets))
             topic = reduce(grown, command.growths, topic)
-        tables.put(
-            replace(topic, restored_by=mark, is_hidden=True, created_at_ms=command.created_at_ms)
+        topic = replace(
+            topic, restored_by=mark, is_hidden=True, created_at_ms=command.created_at_ms
         )
+        tables.put(topic)
+        _count_hidden(tables, topic, 1)
         # A restored partition that has had a redrive remembers it as operation 1.
         if tables.counters.next_operation == 1:
             tables.take_number("next_operation")
@@ -55,6 +67,8 @@ def end_hidden_topic(tables: SecurityTables, command: r.EndHiddenTopic) -> Catal
         if topic is not None and not topic.is_hidden:
             message = f"topic {topic.name} has been restored completely"
             return CatalogRefused(reason=CatalogReason.ALREADY_EXISTS, message=message)
+        if topic is not None:
+            _count_hidden(tables, topic, -1)
         return delete_topic(tables, DeleteTopic(topic_id=command.topic_id))
     if topic is None:
         return CatalogRefused(reason=TopicReason.TOPIC_NOT_FOUND, message="the restore was aborted")
@@ -63,7 +77,76 @@ def end_hidden_topic(tables: SecurityTables, command: r.EndHiddenTopic) -> Catal
         number = tables.numbers.next_subscription
         growths = tuple(replace(growth, next_subscription=number) for growth in topic.growths)
         tables.put(replace(topic, is_hidden=False, growths=growths))
+        _count_hidden(tables, topic, -1)
     return Done()
+
+
+def create_hidden_shared_topics(
+    tables: SecurityTables, command: r.CreateHiddenSharedTopics
+) -> CatalogReply:
+    for one in command.topics:
+        if isinstance(reply := _create_hidden_shared(tables, command, one), CatalogRefused):
+            return Done() if tables.changed else reply
+    return Done()
+
+
+def _create_hidden_shared(
+    tables: SecurityTables, command: r.CreateHiddenSharedTopics, one: r.HiddenSharedTopic
+) -> CatalogReply:
+    pool, factor = tables.shared_groups(), command.replication_factor
+    first = factor * (0 if pool is None else pool.partitions)
+    create = CreateTopic(
+        name=one.name,
+        partitions=1,
+        replication_factor=factor,
+        settings=one.settings,
+        assignment=command.assignment[first : first + factor],
+        is_shared=True,
+        group_settings=command.group_settings,
+    )
+    hidden = r.CreateHiddenTopic(
+        backup_id=command.backup_id,
+        original_id=one.original_id,
+        topic=create,
+        created_at_ms=one.created_at_ms,
+    )
+    reply = create_hidden_topic(tables, hidden)
+    if not isinstance(reply, TopicCreated) or tables.hidden_topic(one.name) is None:
+        return reply
+    topic_id, ids = reply.topic_id, {}
+    for row in one.subscriptions:
+        reply = create_subscription(tables, replace(row, topic_id=topic_id))
+        if not isinstance(reply, SubscriptionCreated):
+            return reply
+        ids[row.name] = reply.subscription_id
+    queues = tuple(
+        replace(row, topic_id=topic_id, subscription_id=ids.get(row.subscription_id, ""))
+        for row in one.queues
+    )
+    return import_objects(tables, ImportObjects(objects=queues))
+
+
+def end_hidden_topics(tables: SecurityTables, command: r.EndHiddenTopics) -> CatalogReply:
+    for number in command.numbers:
+        if (topic := tables.topic(number)) is not None and topic.is_hidden:
+            end = r.EndHiddenTopic(topic_id=topic.topic_id, discards=command.discards)
+            end_hidden_topic(tables, end)
+    return Done()
+
+
+def hidden_shared_count(tables: SecurityTables, restored: Topic) -> int:
+    """Returns how many shared topics are still hidden by the restore that created this topic."""
+    return int.from_bytes(tables.pages.get(_hidden_page(restored)) or b"")
+
+
+def _count_hidden(tables: SecurityTables, topic: Topic, step: int) -> None:
+    if topic.is_shared:
+        count = hidden_shared_count(tables, topic) + step
+        tables.pages.put(_hidden_page(topic), count.to_bytes(8) if count > 0 else None)
+
+
+def _hidden_page(restored: Topic) -> bytes:
+    return b"h" + r.restore_of(restored).encode()
 
 
 def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
@@ -124,3 +207,12 @@ def _refuse_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogRefuse
             message = f"a cluster can have {limit} {what} at most"
             return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
     return None
+
+
+HANDLERS: Handlers = {
+    r.CreateHiddenTopic: create_hidden_topic,
+    r.EndHiddenTopic: end_hidden_topic,
+    r.CreateHiddenSharedTopics: create_hidden_shared_topics,
+    r.EndHiddenTopics: end_hidden_topics,
+    r.ImportRows: import_rows,
+}

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from cluster.controller.commands import CatalogCommand
+from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
-from node.store.metadata.topics.commands import CreateTopic
-from node.store.metadata.topics.model import NamedProducer, TopicGrowth
+from node.store.metadata.topics.commands import CreateSubscription, CreateTopic
+from node.store.metadata.topics.model import NamedProducer, Topic, TopicGrowth
 
 
 class CreateHiddenTopic(CatalogCommand):
@@ -22,6 +25,39 @@ class EndHiddenTopic(CatalogCommand):
     """Makes a hidden topic visible or deletes it. A visible topic is never deleted."""
 
     topic_id: str
+    discards: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HiddenSharedTopic:
+    """Describes a shared topic. Each of `queues` has the name of its subscription for an id."""
+
+    original_id: str
+    name: str
+    settings: bytes
+    created_at_ms: int
+    subscriptions: tuple[CreateSubscription, ...]
+    queues: tuple[StoredObject, ...]
+
+
+class CreateHiddenSharedTopics(CatalogCommand):
+    """Creates hidden shared topics with their rows, up to the first step that is refused. That
+    refusal is the reply only if nothing has changed.
+
+    `assignment` has `replication_factor` nodes for each of the shared groups, which may not exist.
+    """
+
+    backup_id: str
+    topics: tuple[HiddenSharedTopic, ...]
+    replication_factor: int
+    assignment: tuple[int, ...]
+    group_settings: bytes
+
+
+class EndHiddenTopics(CatalogCommand):
+    """Works like EndHiddenTopic for those of the topics with these numbers that are hidden."""
+
+    numbers: tuple[int, ...]
     discards: bool
 
 
@@ -43,3 +79,8 @@ class ImportRows(CatalogCommand):
 def restore_mark(backup_id: str, original_id: str = "") -> str:
     """Returns the text by which a repeated restore recognizes a topic or user that it created."""
     return f"restore {backup_id} {original_id}".rstrip()
+
+
+def restore_of(topic: Topic) -> str:
+    """Returns the topic's restore mark without its last word, which is its original id."""
+    return topic.restored_by.rpartition(" ")[0]
